@@ -1,13 +1,12 @@
-"""What replidict costs, beside its peers in the same run: `python -m benchmarks --list`.
+"""Measures what replidict costs, compared with other systems in the same run: `python -m benchmarks --list`.
 
-How the figures come about, so that they can be trusted:
+How the figures are made:
 
-1. Every node is an operating-system process of its own, on loopback, with its files on one file system.
-2. Only the public API is timed, by `time.perf_counter`, around one call.
-3. The measuring threads run in the process of the node they talk to. etcd can't be embedded, so its clients are a
-   process of their own, which talks to the leader's or a follower's member. hashicorp/raft's are goroutines in its
-   nodes.
-4. All systems of one run are driven by the same loop (`measure.py`), with the same keys and values; one system runs
-   at a time, and the rounds of all systems alternate. Figures are medians of `--runs` rounds.
-5. Ratios are of figures from the same run: they are what carries over to another machine.
+1. Each node is a process of its own, on loopback. All files are on one file system.
+2. Only calls of the public API are timed, one by one, with `time.perf_counter`.
+3. The threads that measure run in the process of their node. etcd can't be embedded, so its clients are in a process of
+   their own, connected to the leader or to a follower. Those of hashicorp/raft are goroutines in its nodes.
+4. The same loop (`measure.py`) drives all systems, with the same keys and values. Only one system runs at a time, and
+   the rounds of the systems alternate. Figures are medians of `--runs` rounds.
+5. Ratios compare figures of the same run. Unlike the figures themselves, they also hold on other machines.
 """

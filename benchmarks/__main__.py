@@ -1,4 +1,4 @@
-"""`python -m benchmarks [names...]`: run benchmarks, print their tables, write them down."""
+"""Run benchmarks, print their tables and write reports: `python -m benchmarks [names...]`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 
 
 def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
-    """All rounds of one benchmark. What goes wrong in it is in the result: the others still run."""
+    """Run all rounds of one benchmark. An error is recorded in the result, so that the other benchmarks still run."""
     result = Result(benchmark.name, benchmark.title, benchmark.compare, benchmark.against)
     rows: list[Row] = []
     start = perf_counter()
@@ -67,7 +67,7 @@ def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
                     rows.append(each)
                 elif each.text not in result.notes:
                     result.notes.append(each.text)
-    except Exception as error:  # noqa: BLE001 -- told in the report and by the exit status
+    except Exception as error:  # noqa: BLE001 -- shown in the report and by the exit status
         result.failed = f"{type(error).__name__}: {error}"
     result.rows, result.runs = medians(rows)
     if not benchmark.repeated and runs > 1:
@@ -77,19 +77,19 @@ def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
 
 
 def stop(number: int, _frame: object) -> NoReturn:
-    """End as an exception does, so that every process and directory is taken care of."""
+    """Raise `SystemExit`, so that all processes are killed and all directories removed."""
     raise SystemExit(128 + number)
 
 
 def picture(options: argparse.Namespace, results: list[Result]) -> None:
-    """Of the writes, if they were measured."""
+    """Draw the picture, if the writes were measured."""
     writes = next((result for result in results if result.name == "writes" and result.rows), None)
     if options.picture and writes is not None:
         draw(writes, options.picture)
 
 
 def write(options: argparse.Namespace, results: list[Result], about: dict[str, Any]) -> None:
-    """After each benchmark: a run that is cut short leaves what it has."""
+    """Write the reports. Called after each benchmark, so that an interrupted run keeps its results."""
     if options.json:
         whole = {**about, "benchmarks": {result.name: result.as_json() for result in results}}
         options.json.write_text(json.dumps(whole, indent=1) + "\n")

@@ -1,6 +1,6 @@
-"""Where the time of one write goes, on the leader: marks set by the functions that a write passes through.
+"""Measures where the time of a write on the leader goes, by timestamps in the functions that the write passes through.
 
-Runs in the process of the node, and replaces methods of the classes there, for the rest of its life.
+It runs in the node's process and patches methods there, which are never restored.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ PHASES = {
     "applied": "counted and applied",
     "returned": "until the caller's thread runs again",
 }
-"""What happens, in order, by the mark at its end."""
+"""The phases of a write, in order. Each key names the timestamp at the end of its phase."""
 
 
 def anatomy(write: Callable[[str, bytes], object], key: str, seconds: float) -> dict[str, float]:
-    """Median microseconds of each phase, and of the whole; one write after the other."""
-    marks: list[float] = []  # in the order of the phases, so far
+    """Write one value after the other. Returns the median duration of each phase and of the whole write, in
+    microseconds."""
+    marks: list[float] = []  # the timestamps of the current write, in the order of the phases
 
     def mark(owner: type, name: str, phase: str) -> None:
         original, position = getattr(owner, name), list(PHASES).index(phase)

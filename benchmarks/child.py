@@ -1,7 +1,7 @@
-"""A process with a client in it, which does what it is told: `python -m benchmarks.child KIND CONFIG`.
+"""A process with a client in it, which does jobs for the benchmarks: `python -m benchmarks.child KIND CONFIG`.
 
-Lines of JSON come in, lines of JSON go out; `processes.py` is the other end. When the input ends (whoever started it
-is gone), the process ends at once.
+It reads requests from stdin and writes answers to stdout, as lines of JSON; `processes.py` is the other end. It exits
+as soon as its input is closed, so it can't outlive its parent.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from benchmarks.measure import mean_microseconds, run_coroutines, run_futures, r
 from benchmarks.measured_system import Store, Value
 
 SAMPLE = 4096
-"""Keys that one thread goes through again and again."""
+"""How many keys each thread cycles through."""
 
 TEXT = "a short string"
 
 
 def open_store(kind: str, config: dict[str, Any]) -> Store:
-    """Each imports its own package only: what one system loads must not weigh on another."""
+    """Create the client. Only the package of this system is imported, so that no system affects the figures of
+    another."""
     match kind:
         case "replidict":
             from benchmarks.node import Replidict
@@ -52,7 +53,7 @@ def key_of(number: int) -> str:
 
 
 class Jobs:
-    """What a child can be told to do: each public method is one."""
+    """The jobs that a child can do: each public method is one."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -69,21 +70,21 @@ class Jobs:
         return int(store.node_process())
 
     def writes(self, *, threads: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
-        """So many threads that write values to keys drawn from so many."""
+        """Write to `keys` different keys, from several threads."""
         store, value = self._store, os.urandom(value_bytes)
         return run_threads(lambda key: store.set(key, value), samples(threads, keys), seconds)
 
     def submits(self, *, under_way: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
-        """One thread that has so many writes under way."""
+        """Write by futures from one thread, with at most `under_way` writes in flight."""
         store: Any = self._store  # not every system has futures
         value = os.urandom(value_bytes)
         return run_futures(lambda key: store.submit(key, value), samples(1, keys)[0], seconds, under_way)
 
     def coroutines(self, *, count: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
-        """So many coroutines in one event loop that write values to keys drawn from so many."""
+        """Write to `keys` different keys, from `count` coroutines in one event loop."""
         store: Any = self._store  # not every system has coroutines
         a, value = store.dict.aio, os.urandom(value_bytes)
-        few = samples(min(count, 64), keys)  # of a thousand the keys alone would take much memory
+        few = samples(min(count, 64), keys)  # coroutines share these lists: a thousand of them would take much memory
         return run_coroutines(lambda key: a.set(key, value), [few[each % 64] for each in range(count)], seconds)
 
     def reads(self, *, threads: int, seconds: float, kind: str, keys: int = 1000) -> dict[str, Any]:
@@ -91,15 +92,15 @@ class Jobs:
         return run_threads(operation, samples(threads, keys), seconds)
 
     def mean_get(self, *, keys: int = 1000, rounds: int = 200) -> float:
-        """Microseconds for one local get within a plain loop."""
+        """Return the mean time of a local `get` in a plain loop, in microseconds."""
         return mean_microseconds(self._store.get, samples(1, keys)[0][:keys], rounds)
 
     def fill(self, *, keys: int = 1000) -> None:
-        """The short strings that the reads read."""
+        """Store the short strings that `reads` reads."""
         self._store.update({key_of(number): TEXT for number in range(keys)})
 
     def load(self, *, keys: int, piece: int, threads: int = 1, value_bytes: int = 10, first: int = 0) -> dict[str, Any]:
-        """Store keys in pieces, from so many threads; the pairs are made before the clock runs."""
+        """Store keys by `update`, with `piece` keys in each call. The dicts are made before the clock starts."""
         value: Value = os.urandom(value_bytes)
         pieces = [
             {key_of(number): value for number in range(start, min(start + piece, first + keys))}
@@ -114,7 +115,8 @@ class Jobs:
         return {"entries per s": keys / seconds, "seconds": seconds}
 
     def advance(self, *, entries: int, threads: int, seconds: float) -> int:
-        """Write one at a time, from so many threads, until the log is so much longer; returns how much it is."""
+        """Write single values from several threads until the commit index has advanced by `entries`, but for at most
+        `seconds`. Returns by how much it has advanced."""
         store, began = self._store, self._store.status()["commit_index"]
         reached = threading.Event()
 
@@ -131,7 +133,7 @@ class Jobs:
         return int(store.status()["commit_index"] - began)
 
     def first_write(self, *, since: float, patience: float, threads: int = 4) -> float:
-        """Seconds from this moment until a write that began after it is acknowledged here."""
+        """Retry writes until one is acknowledged. Returns the seconds since the time `since`."""
         store, done = self._store, threading.Event()
         acknowledged: list[float] = []
 
@@ -139,7 +141,7 @@ class Jobs:
             while not done.wait(0.005) and perf_counter() < since + patience:
                 try:
                     store.try_set("first", b"x")
-                except Exception:  # noqa: BLE001 -- there is no leader yet: ask again
+                except Exception:  # noqa: BLE001 -- there may be no leader yet, so try again
                     continue
                 acknowledged.append(perf_counter())
                 done.set()
@@ -152,7 +154,7 @@ class Jobs:
         return min(acknowledged) - since if acknowledged else float("inf")
 
     def anatomy(self, *, seconds: float) -> dict[str, float]:
-        from benchmarks.anatomy import anatomy  # loads replidict, which must not weigh on the others
+        from benchmarks.anatomy import anatomy  # imported here, so that other systems don't load replidict
 
         return anatomy(self._store.set, key_of(0), seconds)
 
@@ -160,7 +162,7 @@ class Jobs:
         self._store.barrier()
 
     def stamp(self, *, seconds: float) -> int:
-        """Write the time, again and again, one write after the other; returns how many there were."""
+        """Write the current time, over and over. Returns the number of writes."""
         end, count = perf_counter() + seconds, 0
         while perf_counter() < end:
             self._store.set("stamp", repr(perf_counter()).encode())
@@ -169,7 +171,7 @@ class Jobs:
         return count
 
     def told(self) -> dict[str, float]:
-        """Watch the times that another process of this machine writes; what the way here took them."""
+        """Watch the times that another process writes with `stamp`. Returns figures of how long they took to arrive."""
         store: Any = self._store  # not every system can be watched
         latencies = []
         values = store.follow("stamp")
@@ -184,11 +186,11 @@ class Jobs:
         return summary(latencies, sum(latencies))
 
     def following(self) -> bool:
-        """Wait until `told` watches."""
+        """Wait until `told` has started its watch."""
         return self._following.wait(30)
 
     def watchers(self, *, count: int) -> None:
-        """Have so many watches of single keys open, none of which is written."""
+        """Keep `count` watches open, each of a key that is never written."""
         store: Any = self._store
         while len(self._watches) > count:
             self._watches.pop().close()
@@ -198,25 +200,26 @@ class Jobs:
             self._watches.append(watch)
 
     def drain(self, *, keys: int) -> float:
-        """Changes per second that one watcher reads, when they are all there."""
+        """Return how many changes per second a watcher reads when all of them have arrived already."""
         store: Any = self._store
         with store.dict.watch() as watch:
             for number in range(keys):
                 store.dict.submit(key_of(number % 1000), b"x" * 100)
-            store.dict.set("last", b"")  # returns behind all others
+            store.dict.set("last", b"")  # returns after all the others are applied
             start, count = perf_counter(), 0
             while watch.next(0) is not None:
                 count += 1
             return count / (perf_counter() - start)
 
     def never_read(self) -> None:
-        """Have a watch of everything that is never read."""
+        """Open a watch of all keys and never read it."""
         store: Any = self._store
         self._watches.append(store.dict.watch())
 
     def hand_overs(self, *, rounds: int, hold: float) -> list[tuple[float, float]]:
-        """Acquire a lock that another process wants too, and release it, so many times: when it was had, and when the
-        release began. Held for a while each time, so that the other one waits for it by then."""
+        """Acquire and release a lock that another process wants too, `rounds` times. Returns when it was acquired and
+        when its release began. It is held for `hold` seconds each time, so that the other process is waiting by
+        then."""
         store: Any = self._store
         lock, found = store.lock("baton"), []
         for _ in range(rounds):
@@ -228,7 +231,8 @@ class Jobs:
         return found
 
     def queue(self, *, waiters: int) -> dict[str, float]:
-        """Have so many threads wait for a lock that is held; what it takes until each has had it, from its release."""
+        """Let `waiters` threads wait for a lock, then release it. Returns the mean time of a hand-over and, for
+        replidict, the number of commands that it takes."""
         store: Any = self._store
         first, waiting = store.lock("queue"), [store.lock("queue") for _ in range(waiters)]
         first.acquire()
@@ -240,7 +244,7 @@ class Jobs:
         threads = [threading.Thread(target=take_turn, args=(lock,)) for lock in waiting]
         for thread in threads:
             thread.start()
-        sleep(2.0)  # until all wait: etcd does not say how many do
+        sleep(2.0)  # until all are waiting; etcd can't tell how many are
         began, start = store.status().get("commit_index", 0), perf_counter()
         first.release()
         for thread in threads:
@@ -252,15 +256,15 @@ class Jobs:
         return found
 
     def clear_numbers(self, *, keys: int) -> None:
-        """Have so many keys hold the number zero."""
+        """Set `keys` keys to zero."""
         for start in range(0, keys, 1000):
             self._store.update({key_of(number): b"0" for number in range(start, min(start + 1000, keys))})
 
     def transactions(self, *, threads: int, seconds: float, keys: int, apart: bool = False) -> dict[str, Any]:
-        """So many threads that move one from a number to the next, of so many numbers; and in how many percent of the
-        runs of its body there was a conflict. If threads are `apart`, each has a part of the numbers for itself."""
+        """Move 1 between neighbouring numbers in transactions, from several threads. Also returns how many percent of
+        the runs ended in a conflict. If `apart`, each thread has its own part of the numbers."""
         store: Any = self._store
-        runs: list[int] = []  # appended to by all threads
+        runs: list[int] = []  # how often the body of each transaction ran
         part = keys // threads if apart else keys
         after = {key_of(each): key_of(each + 1 if (each + 1) % part else each + 1 - part) for each in range(keys)}
         drawn = samples(threads, part)
@@ -270,17 +274,16 @@ class Jobs:
         return {**found, "conflicts %": (sum(runs) - len(runs)) / max(sum(runs), 1) * 100}
 
     def sum_of_numbers(self, *, keys: int) -> int:
-        """What so many numbers hold together."""
         store: Any = self._store
         return sum(int(store.strong_get(key_of(number))) for number in range(keys))
 
     def increments(self, *, threads: int, seconds: float) -> dict[str, Any]:
-        """So many threads that increment one number."""
+        """Increment one number from several threads."""
         store: Any = self._store
         return run_threads(lambda _: store.dict.increment("number"), samples(threads, 1), seconds)
 
     def hog(self, *, threads: int) -> None:
-        """Start pure-Python busy loops in this process, until `calm`."""
+        """Run pure-Python busy loops in this process until `calm` is called."""
 
         def busy() -> None:
             while not self._stop.is_set():
@@ -298,7 +301,7 @@ class Jobs:
 
 
 def first_read(store: Store, key: str) -> object:
-    """The value, as soon as it can be had: a server may still be starting when its client is there."""
+    """Return the value of a key. Retries after errors, because the server may still be starting."""
     deadline = perf_counter() + 60
     while True:
         try:
@@ -310,7 +313,7 @@ def first_read(store: Store, key: str) -> object:
 
 
 def samples(threads: int, keys: int) -> list[list[str]]:
-    """For each thread the keys it goes through; the same in every run."""
+    """Return a list of keys for each thread. The lists are the same in every run."""
     return [
         [key_of(each) for each in random.Random(number).choices(range(keys), k=SAMPLE)] for number in range(threads)
     ]
@@ -326,7 +329,7 @@ def resident_bytes() -> int | None:
 
 def main() -> None:
     kind, config = sys.argv[1], json.loads(sys.argv[2])
-    logging.basicConfig(level=logging.CRITICAL)  # that a leader was lost is what is measured, not news
+    logging.basicConfig(level=logging.CRITICAL)  # the benchmarks kill leaders on purpose
     mutex = threading.Lock()
 
     def say(message: dict[str, Any]) -> None:
@@ -347,14 +350,14 @@ def main() -> None:
     def perform(request: dict[str, Any]) -> None:
         try:
             value = getattr(jobs, request["job"])(**request["arguments"])
-        except Exception as error:  # noqa: BLE001 -- told to the parent, which stops
+        except Exception as error:  # noqa: BLE001 -- reported to the parent, which stops
             say({"id": request["id"], "error": f"{type(error).__name__}: {error}"})
         else:
             say({"id": request["id"], "value": value})
 
     for line in sys.stdin:
         threading.Thread(target=perform, args=(json.loads(line),), daemon=True).start()
-    # Not sys.exit: that would wait for clients that wait for a cluster which is gone.
+    # Not `sys.exit`: it would wait for clients that may be waiting for a cluster that is gone.
     os._exit(0)
 
 

@@ -1,6 +1,7 @@
-"""diskcache as a system under test, for the single node: a cache on SQLite, shared by processes, not replicated.
+"""diskcache as a system under test, on a single node: a cache in SQLite that several processes can use. It is not
+replicated.
 
-At its defaults (`synchronous=NORMAL`) a write is not synced; `full` makes it so, as replidict is.
+By default (`synchronous=NORMAL`) it does not sync each write. With `full` it does, like replidict.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from benchmarks.measured_system import Value
 
 
 def missing() -> str | None:
-    """Why diskcache can't take part; None if it can."""
+    """Return why diskcache can't take part, or None if it can."""
     if find_spec("diskcache") is None:
         return "diskcache is left out: not installed (pip install --group bench)"
     return None
 
 
 class DiskCache:
-    """A cache, in this process."""
+    """A cache in this process."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         settings = {"sqlite_synchronous": 2} if config.get("full") else {}
-        # No eviction: everything here is meant to keep what it is given.
+        # No eviction, because the other systems keep all entries, too.
         self._cache = import_module("diskcache").Cache(config["path"], eviction_policy="none", **settings)
         self.set = self.try_set = self._cache.set
         self.get = self.strong_get = self._cache.get

@@ -1,4 +1,4 @@
-"""etcd as a system under test: a client of one member, by gRPC. Its servers are started in `systems.py`."""
+"""etcd as a system under test: a gRPC client of one member. `systems.py` starts the servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def binary() -> str | None:
 
 
 def missing() -> str | None:
-    """Why etcd can't take part; None if it can."""
+    """Return why etcd can't take part, or None if it can."""
     if binary() is None:
         return "etcd is left out: no `etcd` on the PATH (Debian: apt-get install etcd-server)"
     if find_spec("grpc") is None:
@@ -38,7 +38,8 @@ def version() -> str:
 
 
 def server_command(name: str, path: str, client: str, peer: str, cluster: dict[str, str]) -> list[str]:
-    """A member at its defaults, but for limits that would get in the way of the larger benchmarks."""
+    """Return the command that starts a member, with default settings except for limits that larger benchmarks would
+    exceed."""
     found = binary()
     assert found is not None
     return [
@@ -58,13 +59,13 @@ class Etcd:
     def __init__(self, config: dict[str, Any]) -> None:
         grpc = import_module("grpc")
         self._unreachable: Any = grpc.RpcError
-        # Not the default of 1 s, growing to 2 minutes: a member that starts again should be seen at once.
+        # By default, gRPC waits 1 s to 2 minutes before it reconnects. A restarted member should be found sooner.
         options = [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.max_reconnect_backoff_ms", 200)]
         self._channel = grpc.insecure_channel(
             config["endpoint"],
             [*options, ("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)],
         )
-        # Without serializers, a method takes and returns bytes.
+        # Without serializers, these methods take and return bytes.
         self._put = self._channel.unary_unary("/etcdserverpb.KV/Put")
         self._range = self._channel.unary_unary("/etcdserverpb.KV/Range")
         self._txn = self._channel.unary_unary("/etcdserverpb.KV/Txn")
@@ -94,7 +95,8 @@ class Etcd:
         self._txn(wire.txn_request(puts), timeout=PATIENCE)
 
     def follow(self, key: str) -> Iterator[bytes]:
-        """The values that are put under a key from now on; the first is empty, and says that it has begun."""
+        """Yield the values that are put under a key from now on. The first one is empty and says that the watch has
+        started."""
         requests: SimpleQueue[bytes | None] = SimpleQueue()
         requests.put(wire.watch_request(key.encode()))
         responses = self._watch(iter(requests.get, None))
@@ -108,7 +110,8 @@ class Etcd:
             requests.put(None)
 
     def move(self, source: str, target: str) -> int:
-        """Move one from a number to another, by the usual loop: read, write if unchanged; how often it ran."""
+        """Move 1 from one number to another: read both, write if neither has changed, else start again. Returns the
+        number of attempts."""
         names = [source.encode(), target.encode()]
         reads = wire.read_request([wire.range_request(name, serializable=True) for name in names])
         attempts = 0
@@ -122,7 +125,7 @@ class Etcd:
                 return attempts
 
     def lock(self, name: str) -> EtcdLock:
-        """A lock, which is not acquired yet, on a lease of its own."""
+        """Return a lock with its own lease. It is not acquired yet."""
         lease = wire.number_of(self._lease_grant(wire.lease_grant_request(600), timeout=PATIENCE), 2)
         return EtcdLock(self._lock, self._unlock, wire.lock_request(name.encode(), lease))
 
@@ -138,18 +141,16 @@ class Etcd:
 
 
 class EtcdLock:
-    """A lock as etcd's own service has it (`v3lock`)."""
+    """A lock of etcd's own lock service (`v3lock`)."""
 
     def __init__(self, lock: Any, unlock: Any, request: bytes) -> None:
         self._lock, self._unlock, self._request = lock, unlock, request
         self._key = b""
 
     def acquire(self) -> None:
-        """Wait for it."""
         (self._key,) = wire.parts(self._lock(self._request, timeout=60), 2)
 
     def release(self) -> None:
-        """Give it back."""
         self._unlock(wire.unlock_request(self._key), timeout=PATIENCE)
 
 

@@ -1,7 +1,7 @@
-"""The etcd messages that the client needs, by hand: protobuf is small enough when one needs so little of it.
+"""Encodes and decodes the few etcd messages that the client needs.
 
-So the peer needs `grpcio` alone: no generated code, which ties itself to releases of protobuf. Field numbers are those
-of etcd 3's `rpc.proto`, `kv.proto` and `v3lock.proto`.
+Generated code would need a matching release of protobuf; this only needs `grpcio`. The field numbers are those of etcd
+3's `rpc.proto`, `kv.proto` and `v3lock.proto`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def fields(data: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Number and value of each field: a number or bytes, the only types met here."""
+    """Yield the number and the value of each field. The value is an integer or bytes: etcd's answers here have no other
+    types."""
     at = 0
     while at < len(data):
         tag, at = read_varint(data, at)
@@ -56,7 +57,7 @@ def put_request(key: bytes, value: bytes) -> bytes:
 
 
 def range_request(key: bytes, *, serializable: bool) -> bytes:
-    """RangeRequest of one key; serializable is etcd's word for this member's own copy."""
+    """RangeRequest for one key. If it is serializable, the member answers from its own copy."""
     return bytes_field(1, key) + (b"\x38\x01" if serializable else b"")
 
 
@@ -65,23 +66,23 @@ def number_field(number: int, value: int) -> bytes:
 
 
 def txn_request(puts: list[bytes], unchanged: Iterable[tuple[bytes, int]] = ()) -> bytes:
-    """TxnRequest of so many PutRequests, if these keys still have these mod revisions (0: absent)."""
+    """TxnRequest that puts values if all these keys still have these mod revisions (0: absent)."""
     compares = [number_field(2, 2) + bytes_field(3, key) + number_field(6, revision) for key, revision in unchanged]
     return b"".join([bytes_field(1, each) for each in compares] + [bytes_field(2, bytes_field(2, put)) for put in puts])
 
 
 def read_request(ranges: list[bytes]) -> bytes:
-    """TxnRequest that only reads: so many RangeRequests, of one moment."""
+    """TxnRequest that only reads, with several RangeRequests at the same revision."""
     return b"".join(bytes_field(2, bytes_field(1, each)) for each in ranges)
 
 
 def parts(data: bytes, wanted: int) -> list[bytes]:
-    """All fields of this number that are bytes."""
+    """Return the values of all fields with this number that are bytes."""
     return [value for number, value in fields(data) if number == wanted and isinstance(value, bytes)]
 
 
 def number_of(data: bytes, wanted: int) -> int:
-    """The field of this number that is a number; 0 if it is left out."""
+    """Return the integer in the field with this number, or 0 if there is none."""
     return next((value for number, value in fields(data) if number == wanted and isinstance(value, int)), 0)
 
 
@@ -91,7 +92,7 @@ def succeeded(txn_response: bytes) -> bool:
 
 
 def read_values(txn_response: bytes) -> list[tuple[bytes | None, int]]:
-    """Value and mod revision of each key that a `read_request` read; None and 0 if it is absent."""
+    """Return the value and the mod revision of each key that a `read_request` read, or None and 0 if it is absent."""
     found: list[tuple[bytes | None, int]] = []
     for response in parts(txn_response, 3):
         (range_response,) = parts(response, 1)
@@ -111,7 +112,7 @@ def lock_request(name: bytes, lease: int) -> bytes:
 
 
 def unlock_request(key: bytes) -> bytes:
-    """UnlockRequest: the key that the LockResponse has as its second field."""
+    """UnlockRequest: the key, which is the second field of the LockResponse."""
     return bytes_field(1, key)
 
 
@@ -121,14 +122,14 @@ def watch_request(key: bytes) -> bytes:
 
 
 def watched_values(watch_response: bytes) -> list[bytes]:
-    """The values that the events of a WatchResponse have put."""
+    """Return the values that were put, according to a WatchResponse."""
     events = [event for number, event in fields(watch_response) if number == 11 and isinstance(event, bytes)]
     pairs = [pair for event in events for number, pair in fields(event) if number == 2 and isinstance(pair, bytes)]
     return [value for pair in pairs for number, value in fields(pair) if number == 5 and isinstance(value, bytes)]
 
 
 def value_of(range_response: bytes) -> bytes | None:
-    """The value in a RangeResponse."""
+    """Return the value in a RangeResponse, or None if the key is absent."""
     for number, pair in fields(range_response):
         if number == 2 and isinstance(pair, bytes):
             return next((value for field, value in fields(pair) if field == 5 and isinstance(value, bytes)), b"")
@@ -136,7 +137,7 @@ def value_of(range_response: bytes) -> bytes | None:
 
 
 def member_and_leader(status_response: bytes) -> tuple[int, int, int]:
-    """Ids of the member that answered with this StatusResponse and of its leader (0: none), and its term."""
+    """Return the id of the member that sent this StatusResponse, the id of its leader (0: none), and its term."""
     member = leader = term = 0
     for number, value in fields(status_response):
         if number == 1 and isinstance(value, bytes):

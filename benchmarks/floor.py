@@ -1,4 +1,4 @@
-"""What nothing that is durable and replicated can beat on this machine: its disk, SQLite on it, and its loopback."""
+"""What this machine itself needs for a durable, replicated write: its disk, SQLite, and its loopback interface."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def _figures(found: dict[str, float]) -> Figures:
 
 
 def fdatasync(directory: Path, seconds: float) -> Figures:
-    """Write 512 bytes in place and sync them, in a file that keeps its size, as a write-ahead log once it is warm."""
+    """Overwrite 512 bytes and sync them. The file keeps its size, like a write-ahead log that is reused."""
     path = directory / "fdatasync"
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    # macOS has none, and its fsync does not reach the disk either: there the floor is lower than it should be.
+    # macOS has no fdatasync, and its fsync does not wait for the disk, so the figure is too low there.
     sync = getattr(os, "fdatasync", os.fsync)
     try:
         os.write(descriptor, bytes(1 << 20))
@@ -39,7 +39,7 @@ def fdatasync(directory: Path, seconds: float) -> Figures:
 
 
 def sqlite_commit(directory: Path, seconds: float, rows: int = 1) -> Figures:
-    """Commit so many rows of 100 bytes, WAL and synchronous=FULL, as replidict does."""
+    """Commit `rows` rows of 100 bytes at a time, in WAL mode with synchronous=FULL, like replidict."""
     path = directory / f"floor-{rows}.sqlite3"
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
     try:
@@ -61,7 +61,7 @@ def sqlite_commit(directory: Path, seconds: float, rows: int = 1) -> Figures:
 
 
 def loopback(seconds: float) -> Figures:
-    """100 bytes there and back by TCP, between two threads that sleep in `recv`."""
+    """Send 100 bytes by TCP to another thread and back. Both threads sleep in `recv`."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
         far, _ = server.accept()
@@ -90,5 +90,5 @@ def loopback(seconds: float) -> Figures:
 
 
 def clock(seconds: float) -> Figures:
-    """Nothing at all, timed: what the clock and the loop add to every figure."""
+    """Time a call that does next to nothing: this is what the clock and the loop add to every figure."""
     return _figures(run_threads(str, [["-"] * 1000], seconds))

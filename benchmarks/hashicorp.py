@@ -1,4 +1,5 @@
-"""hashicorp/raft as a system under test: the Go program in `hashicorp_raft/`, built from what Debian packages hold."""
+"""hashicorp/raft as a system under test: the Go program in `hashicorp_raft/`, built with the sources in Debian's
+packages."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ PACKAGES = [GOPATH / "src/github.com/hashicorp" / name for name in ("raft", "raf
 
 
 def missing() -> str | None:
-    """Why it can't take part; None if it can."""
+    """Return why hashicorp/raft can't take part, or None if it can."""
     if shutil.which("go") is None:
         return "hashicorp/raft is left out: no `go` on the PATH (Debian: apt-get install golang-go)"
     if not all(path.is_dir() for path in PACKAGES):
@@ -26,7 +27,7 @@ def missing() -> str | None:
 
 
 def version() -> str:
-    """Debian's, and Go's."""
+    """Return the version of Debian's package, and that of Go."""
     query = ["dpkg-query", "--show", "--showformat=${Version}", "golang-github-hashicorp-raft-dev"]
     found = subprocess.run(query, capture_output=True, text=True, check=False).stdout
     go = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout.split()[2]
@@ -34,7 +35,7 @@ def version() -> str:
 
 
 def build(program: Path) -> None:
-    """Build the program, without modules and without a network."""
+    """Build the program, without Go modules and without a network."""
     done = subprocess.run(
         ["go", "build", "-o", str(program), "./benchmarks/hashicorp_raft"],
         cwd=ROOT,

@@ -1,4 +1,4 @@
-"""What a run ran on, so that its figures can be read: the machine, and the versions of everything in it."""
+"""Describes the machine and the software that the figures of a run come from."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def memory_gib() -> float | None:
 
 
 def file_system(path: Path) -> str:
-    """The type of file system that holds a path, where Linux tells."""
+    """Return the type of the file system that contains `path`, or "unknown" on systems other than Linux."""
     best, kind = "", "unknown"
     try:
         for line in Path("/proc/mounts").read_text().splitlines():
@@ -51,13 +51,13 @@ def package(name: str) -> str | None:
 
 
 def optimizations() -> list[str]:
-    """How this interpreter was built, as far as it says so: it may need a fifth less time with these options."""
+    """Return which optimizations this interpreter was built with. They can save up to a fifth of the time."""
     options = str(sysconfig.get_config_var("CONFIG_ARGS"))
     return [each for each in ("--enable-optimizations", "--with-lto") if each in options]
 
 
 def describe(directory: Path, peers: tuple[str, ...]) -> dict[str, object]:
-    """Everything a reader of the figures needs to know about where they come from."""
+    """Return what a reader of the figures needs to know about the machine and the software."""
     versions: dict[str, str | None] = {
         "python": " ".join([platform.python_version(), *optimizations()]),
         "sqlite": sqlite3.sqlite_version,

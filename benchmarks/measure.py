@@ -1,4 +1,4 @@
-"""The loop that times every system: threads that call one thing again and again, and percentiles of what it took."""
+"""The loops that time every system, and the percentiles of what they measure."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from typing import Any
 Operation = Callable[[str], object]
 
 MOST_ERRORS = 100
-"""A thread that meets more than these gives up: figures of what fails would mean nothing."""
+"""A thread gives up after more errors than this, because its figures would mean nothing."""
 
 LAG_EVERY = 0.005
-"""Seconds after which a coroutine beside the others wants to go on, again and again."""
+"""How often the lag of the event loop is measured, in seconds."""
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """The smallest value that is not below this share of all; 0 if there are none."""
+    """Return the smallest value that is at least as large as this share of the values, or 0 if there are none."""
     if not ordered:
         return 0.0
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def summary(latencies: list[float], seconds: float) -> dict[str, float]:
-    """The figures of operations that took so long each, and all together this many seconds."""
+    """Return the figures of operations with these latencies, which took `seconds` together."""
     latencies.sort()
     return {
         "p50 ms": percentile(latencies, 0.50) * 1e3,
@@ -42,7 +42,7 @@ def summary(latencies: list[float], seconds: float) -> dict[str, float]:
 def run_threads(
     operation: Operation, keys: Sequence[Sequence[str]], seconds: float, stop: threading.Event | None = None
 ) -> dict[str, Any]:
-    """Call the operation for so many seconds (or until told to stop), on one thread for each list of keys."""
+    """Call the operation for `seconds`, or until `stop` is set, in one thread for each list of keys."""
     together = threading.Barrier(len(keys) + 1)
     records = [array("d") for _ in keys]
     ends = [0.0] * len(keys)
@@ -58,7 +58,7 @@ def run_threads(
                 break
             try:
                 operation(key)
-            except Exception as error:  # noqa: BLE001 -- whatever a system raises is counted and told
+            except Exception as error:  # noqa: BLE001 -- errors of any type are counted and reported
                 failures += 1
                 errors.append(f"{type(error).__name__}: {error}")
             else:
@@ -77,7 +77,7 @@ def run_threads(
 
 
 def run_futures(submit: Callable[[str], Any], keys: Sequence[str], seconds: float, under_way: int) -> dict[str, Any]:
-    """Begin one operation after the other, with so many under way at most, from this thread alone."""
+    """Start one operation after the other from this thread, with at most `under_way` of them in flight."""
     room = threading.Semaphore(under_way)
     record, errors = array("d"), list[str]()
 
@@ -108,8 +108,8 @@ def run_futures(submit: Callable[[str], Any], keys: Sequence[str], seconds: floa
 def run_coroutines(
     operation: Callable[[str], Awaitable[object]], keys: Sequence[Sequence[str]], seconds: float
 ) -> dict[str, Any]:
-    """The same as `run_threads` with one coroutine for each list of keys, in one event loop; and how late it is with
-    other work, the `lag`."""
+    """Like `run_threads`, with one coroutine for each list of keys, in one event loop. Also measures the `lag`: how
+    late the event loop runs another coroutine."""
     records = [array("d") for _ in keys]
     errors: list[str] = []
     lags = array("d")
@@ -149,7 +149,7 @@ def run_coroutines(
 
 
 def mean_microseconds(operation: Operation, keys: Sequence[str], rounds: int) -> float:
-    """What one call takes within a plain loop, with no clock read in between: for calls that cost less than a clock."""
+    """Return the mean time of a call in a plain loop, for calls that are faster than reading the clock."""
     start = perf_counter()
     for _ in range(rounds):
         for key in keys:

@@ -1,4 +1,4 @@
-"""What the measuring loop asks of a system under test; one adapter each, as thin as can be."""
+"""The interface that the benchmarks use. Each system has an adapter, which adds as little as possible."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ Value = bytes | str
 
 
 class Store(Protocol):
-    """A system under test, as one client sees it."""
+    """A client of a system under test."""
 
     def set(self, key: str, value: Value) -> object:
-        """Store a value; returns once it is acknowledged."""
+        """Store a value. Returns when the write is acknowledged."""
         ...
 
     def get(self, key: str) -> object:
-        """The cheapest read that the system has."""
+        """Read a value in the cheapest way that the system has."""
         ...
 
     def strong_get(self, key: str) -> object:
-        """A linearizable read."""
+        """Read a value linearizably."""
         ...
 
     def update(self, pairs: dict[str, Value], /) -> object:
@@ -27,13 +27,13 @@ class Store(Protocol):
         ...
 
     def try_set(self, key: str, value: Value) -> object:
-        """As `set`, with the patience that suits a client that lives through the death of a leader."""
+        """Like `set`, but with a timeout that suits benchmarks that kill the leader."""
         ...
 
     def barrier(self) -> object:
-        """Wait until this node is level with the cluster."""
+        """Wait until this node has applied everything that was acknowledged before."""
         ...
 
     def status(self) -> dict[str, Any]:
-        """At least `is_leader` and `leader`; and what more it knows."""
+        """Return at least `is_leader` and `leader`."""
         ...

@@ -17,7 +17,7 @@ from replidict.transport import unix
 
 
 class Replidict:
-    """One node, in this process."""
+    """A node in this process."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._installed = _Installations()
@@ -34,7 +34,7 @@ class Replidict:
         )
         if config.get("lets_attach"):
             let_attach(self.dict)
-        # Bound once: a call more would be seen in the figures of `get`.
+        # Use the dict's own methods: one more call would show in the figures of `get`.
         self.set = self.try_set = self.dict.set
         self.get = self.dict.get
         self.update = self.dict.update
@@ -44,19 +44,20 @@ class Replidict:
         return self.dict.get(key, linearizable=True)
 
     def node_process(self) -> int:
-        """The process that runs the node of a shared dict."""
+        """Return the id of the process that runs the node of a shared dict."""
         with unix.call(Path(self.dict._host.path)) as sock:
             return unix.peer_of(sock)[1] or 0
 
     def follow(self, key: str) -> Iterator[bytes]:
-        """The values that are set under a key from now on; the first is empty, and says that it has begun."""
+        """Yield the values that are set under a key from now on. The first one is empty and says that the watch has
+        started."""
         with self.dict.watch(key) as watch:
             yield b""
             for change in watch:
                 yield from (event.value for event in change.events if isinstance(event.value, bytes))
 
     def move(self, source: str, target: str) -> int:
-        """Move one from a number to another in a transaction; how often its body ran."""
+        """Move 1 from one number to another in a transaction. Returns how often its body ran."""
         runs = 0
 
         def body(t: Transaction[str, Value]) -> None:
@@ -69,7 +70,7 @@ class Replidict:
         return runs
 
     def lock(self, name: str) -> Lock:
-        """A lock, which is not acquired yet."""
+        """Return a lock that is not acquired yet."""
         return self.dict.lock(name)
 
     def barrier(self) -> None:
@@ -82,7 +83,7 @@ class Replidict:
 
 
 class _Installations(logging.Handler):
-    """Counts the snapshots that this node installs, by what it logs."""
+    """Counts the snapshots that this node installs, by its log messages."""
 
     def __init__(self) -> None:
         super().__init__()

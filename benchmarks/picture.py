@@ -1,4 +1,4 @@
-"""A picture of the writes: latency and throughput by threads, of every system on three nodes."""
+"""Draws the latency and throughput of writes by number of threads, for all systems on three nodes."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ FORMATS = (".svg", ".png")
 
 
 def missing() -> str | None:
-    """Why no picture can be drawn; None if one can."""
+    """Return why no picture can be drawn, or None if one can."""
     if find_spec("matplotlib") is None:
         return "no picture: matplotlib is not installed (pip install --group picture)"
     return None
 
 
 def draw(writes: Result, path: Path) -> None:
-    """Write the picture; its format is the path's suffix."""
+    """Write the picture to `path`, whose suffix selects the format."""
     matplotlib = import_module("matplotlib")
     matplotlib.use("Agg")
     plots = import_module("matplotlib.pyplot")

@@ -1,4 +1,4 @@
-"""The parent's side of the processes under test: started, spoken to, killed, and always ended, by their process ids."""
+"""Starts the processes under test, gives them jobs, and kills them."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from typing import Any
 ROOT = Path(__file__).parent.parent
 
 PATIENCE = 240.0
-"""Seconds after which an answer will never come."""
+"""How long to wait for an answer, in seconds."""
 
 
 class Failed(Exception):
-    """A process under test ended, or could not do what it was told."""
+    """A process under test has ended, or could not do a job."""
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 30.0) -> None:
@@ -33,18 +33,18 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = 30.0) 
         time.sleep(0.01)
 
 
-_LIBC = ctypes.CDLL(None)  # loaded here: between fork and exec nothing may be
+_LIBC = ctypes.CDLL(None)  # loaded here, because that is not safe between fork and exec
 _PR_SET_PDEATHSIG = 1
 
 
 def die_with_parent() -> None:
-    """In a new process, before it becomes a foreign program: have Linux kill it when this one dies, however it does."""
+    """Have Linux kill this new process when its parent dies. Runs between fork and exec."""
     if sys.platform == "linux":
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 class Child:
-    """A process of `child.py`, or of a program that takes the same lines: does jobs, several at a time."""
+    """A process that runs `child.py`, or another program with the same protocol. It does several jobs at a time."""
 
     def __init__(self, kind: str, config: dict[str, Any], program: Path | None = None) -> None:
         command = [sys.executable, "-m", "benchmarks.child"] if program is None else [str(program)]
@@ -54,7 +54,7 @@ class Child:
             stdout=subprocess.PIPE,
             text=True,
             cwd=ROOT,
-            start_new_session=True,  # Ctrl-C is for the parent, which ends everything in order
+            start_new_session=True,  # so that Ctrl-C reaches only the parent, which then kills its children
         )
         self.pid = self._popen.pid
         self.greeting: Future[dict[str, Any]] = Future()
@@ -71,7 +71,7 @@ class Child:
             try:
                 message = json.loads(line)
             except ValueError:
-                break  # killed while it wrote
+                break  # the process was killed while it was writing
             if not self.greeting.done():
                 self.greeting.set_result(message)
                 continue
@@ -88,7 +88,7 @@ class Child:
             each.set_exception(Failed(f"process {self.pid} ended"))
 
     def submit(self, job: str, **arguments: Any) -> Future[Any]:
-        """Have a job done; the future gets its result, or `Failed`."""
+        """Start a job. The future gets its result, or `Failed`."""
         future: Future[Any] = Future()
         assert self._popen.stdin is not None
         with self._mutex:
@@ -101,14 +101,14 @@ class Child:
                 self._popen.stdin.write(json.dumps({"id": self._number, "job": job, "arguments": arguments}) + "\n")
                 self._popen.stdin.flush()
             except OSError:
-                pass  # it is dead: the reader says so
+                pass  # the process has ended, and `_read` fails the future
         return future
 
     def call(self, job: str, **arguments: Any) -> Any:
         return self.submit(job, **arguments).result(PATIENCE)
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is dead."""
+        """Kill the process with SIGKILL, and wait until it has ended."""
         self._popen.kill()
         self._popen.wait()
         self._reader.join()
@@ -117,11 +117,11 @@ class Child:
             try:
                 pipe.close()
             except OSError:
-                pass  # what was not sent can't be any more
+                pass  # there is unsent data, which is lost
 
 
 class Program:
-    """A foreign program, such as an etcd member; what it says goes to a file."""
+    """A foreign program, such as an etcd member. Its output goes to a file."""
 
     def __init__(self, command: list[str], output: Path, cwd: Path | None = None) -> None:
         with output.open("ab") as file:
@@ -137,12 +137,12 @@ class Program:
         self.pid = self._popen.pid
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is dead."""
+        """Kill the process with SIGKILL, and wait until it has ended."""
         self._popen.kill()
         self._popen.wait()
 
 
 def cpu_seconds(pid: int) -> float:
-    """What the process has used of a processor, all threads, in user and system mode."""
+    """Return the CPU time that all threads of the process have used, in user and system mode."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -1,9 +1,10 @@
-"""One replicated write and nothing else: the hops and the commits of a write on the leader of three, in plain Python.
+"""The least that a replicated write needs: the messages and the commits of a write on the leader of three nodes, in
+plain Python.
 
-A caller hands a message to the thread of the leader, which sends it to two followers, commits its own row while they
-commit theirs, takes the first answer, and wakes the caller. There are no elections, terms, answers to retries, keys or
-values: what a replicated write takes beyond this is what all of that costs. Each follower is a process
-(`python -m benchmarks.replicated_floor PORT FILE`), which ends when its connection does.
+A caller passes a message to the leader's thread. The thread sends it to two followers, commits a row while they commit
+theirs, and wakes the caller when the first follower has answered. There are no elections, terms, retries, keys or
+values: whatever a real write takes beyond this is their cost. Each follower is a process (`python -m
+benchmarks.replicated_floor PORT FILE`), which exits when its connection is closed.
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ from benchmarks.processes import ROOT, Program, cpu_seconds
 NUMBER_BYTES = 16
 MESSAGE_BYTES = 180
 KEEP = 500
-"""Rows after which the older ones go, as they do from a log."""
+"""How many rows to keep. Older rows are deleted, like old entries of a log."""
 
 Commit = Callable[[bytes], None]
 
 
 def commits_to(path: str) -> Commit:
-    """What commits a row to a file, WAL and synchronous=FULL as replidict does; without a file, nothing."""
+    """Return a function that commits a row to a file, in WAL mode with synchronous=FULL, like replidict. If `path` is
+    empty, the function does nothing."""
     if not path:
         return lambda data: None
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
@@ -53,7 +55,7 @@ def commits_to(path: str) -> Commit:
 
 
 def follow(port: int, path: str) -> None:
-    """Commit what comes, and answer with its number."""
+    """Commit each message and answer with its number."""
     commit = commits_to(path)
     with socket.create_connection(("127.0.0.1", port)) as leader:
         leader.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -63,7 +65,7 @@ def follow(port: int, path: str) -> None:
 
 
 class Leader:
-    """The thread that the caller hands its messages to."""
+    """The leader. Its thread sends and commits the messages that callers write."""
 
     def __init__(self, followers: list[socket.socket], commit: Commit) -> None:
         self._followers, self._commit = followers, commit
@@ -75,7 +77,7 @@ class Leader:
         self._thread.start()
 
     def write(self, _: str) -> None:
-        """One write; returns when it is committed here or there, and acknowledged by one follower."""
+        """Write a message. Returns when the leader and one follower have committed it."""
         lock = threading.Lock()
         lock.acquire()
         self._written += 1
@@ -109,12 +111,12 @@ class Leader:
 
     def _answered(self, number: bytes) -> None:
         lock = self._pending.pop(number, None)
-        if lock is not None:  # else it is the second answer
+        if lock is not None:  # otherwise the other follower has answered already
             lock.release()
 
 
 def replicated(directory: Path, seconds: float, *, disk: bool) -> dict[str, float]:
-    """Writes of one caller, one after the other, with what the three processes used of a processor for each."""
+    """Measure the writes of one caller, one after the other, and the CPU time that the three processes use for each."""
     files = [str(directory / f"replicated-{number}.sqlite3") if disk else "" for number in range(3)]
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))

@@ -1,4 +1,4 @@
-"""Results as text: a table for each benchmark, and the whole as a page of Markdown."""
+"""Formats results: a table for each benchmark, and a page of Markdown for all."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from benchmarks.results import ANY, Result, Row
 
 
 def number(value: float) -> str:
-    """Three digits, as a person would write them."""
+    """Format a number with about three digits."""
     if value >= 1000:
         return f"{value:,.0f}"
     if value == int(value):
@@ -23,7 +23,7 @@ def cell(value: str | int) -> str:
 
 
 def table(result: Result, rows: list[Row], compared: bool = True) -> list[list[str]]:
-    """Head and rows: system, case, figures, ratios; a column for whatever any row has."""
+    """Return the head and the rows of a table: system, case, figures and ratios."""
     figures = list(dict.fromkeys(name for row in rows for name in row.figures))
     ratios = [
         f"{figure} / {system}"
@@ -45,7 +45,7 @@ def table(result: Result, rows: list[Row], compared: bool = True) -> list[list[s
 
 
 def plain(result: Result) -> str:
-    """For a terminal."""
+    """Format a result for a terminal."""
     lines = [f"{result.name}: {result.title} ({result.seconds:.1f} s)"]
     for rows in result.tables():
         cells = table(result, rows)
@@ -64,14 +64,14 @@ def plain(result: Result) -> str:
 
 
 INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "hog")
-"""Benchmarks for those who work on replidict: a page leaves them out, the report for a terminal has them."""
+"""Benchmarks for people who work on replidict. They are shown in a terminal, but not on the page of Markdown."""
 
 UNTOLD = ("p99", "max", "CPU", "lag", "payload", "mean")
-"""Figures that tables of systems side by side leave out, by their first word. The report for a terminal has them."""
+"""Tables that compare systems leave out the figures that begin with these words. The report for a terminal has them."""
 
 
 def brief(row: Row) -> str:
-    """A row as one cell: the median with the 99th percentile in brackets, the rate, then any other figures."""
+    """Format a row as one cell: the median, the 99th percentile in brackets, the rate, and any other figures."""
     texts = []
     for name, value in row.figures.items():
         if name.startswith("p50 "):
@@ -87,14 +87,14 @@ def brief(row: Row) -> str:
 
 
 def can_be_brief(row: Row) -> bool:
-    """Whether its figures are understood without their names."""
+    """Whether the figures of this row can be understood without their names."""
     return len(row.figures) == 1 or all(
         name.startswith(("p50 ms", "p50 us", *UNTOLD)) or name.endswith(("per s", " %")) for name in row.figures
     )
 
 
 def side_by_side(rows: list[Row]) -> list[list[str]]:
-    """Head and rows: a row for each case, and a column for each system."""
+    """Return the head and the rows of a table that has a row for each case and a column for each system."""
     names = [name for name in rows[0].case if name == "at" or len({row.case[name] for row in rows}) > 1]
     systems = list(dict.fromkeys(row.system for row in rows))
     cells = {(tuple(row.case[name] for name in names), row.system): brief(row) for row in rows}
@@ -106,7 +106,8 @@ def side_by_side(rows: list[Row]) -> list[list[str]]:
 
 
 def for_a_page(result: Result, rows: list[Row]) -> list[list[list[str]]]:
-    """Tables that fit a page: systems side by side where they did the same, else a column for each figure."""
+    """Return tables that fit a page. If the systems were measured in the same cases, each system has a column;
+    otherwise each figure has one."""
     parts: dict[object, list[Row]] = {}
     for row in rows:
         if row.case.get("nodes") != ANY:
@@ -136,7 +137,7 @@ are in a process of their own, in Python by gRPC.""".splitlines()
 
 
 def markdown(results: list[Result], about: dict[str, Any], picture: str | None = None) -> str:
-    """A page: what it ran on, then each benchmark."""
+    """Format all results as a page of Markdown, which begins with the machine."""
     versions = ", ".join(f"{name} {version}" for name, version in about["versions"].items())
     rounds = "of one round" if about["runs"] == 1 else f"medians of {about['runs']} rounds"
     lines = [

@@ -1,4 +1,4 @@
-"""What a benchmark yields: rows of figures, and notes on how they came about."""
+"""The results of a benchmark: rows of figures, and notes."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from dataclasses import dataclass, field
 from typing import Any
 
 ANY = "-"
-"""In a case: this figure does not depend on it, and may be compared with any."""
+"""A value in a case that says: the figures don't depend on this, so the row can be compared with all values."""
 
 
 @dataclass(frozen=True)
 class Note:
-    """A remark that belongs below the table."""
+    """A remark below the table."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Row:
-    """The figures of one system in one case; the unit is the last word of a figure's name."""
+    """The figures of one system in one case. The name of a figure ends with its unit."""
 
     system: str
     case: dict[str, str | int]
@@ -28,13 +28,13 @@ class Row:
 
     @property
     def identity(self) -> tuple[object, ...]:
-        """The same for rows that are runs of the same."""
+        """Equal for rows that repeat the same measurement."""
         return (self.system, *self.case.items())
 
 
 @dataclass
 class Result:
-    """A benchmark's rows, each the median of its runs."""
+    """The rows of a benchmark. Each figure is the median of its rounds."""
 
     name: str
     title: str
@@ -47,7 +47,8 @@ class Result:
     failed: str | None = None
 
     def ratios(self, row: Row) -> dict[str, float]:
-        """How this row of ours compares with those it should be compared with; below 1 is less than theirs."""
+        """Return the ratios of a row's figures to those of other systems in the same case. Only rows of replidict have
+        any."""
         if not row.system.startswith("replidict"):
             return {}
         found: dict[str, float] = {}
@@ -61,14 +62,14 @@ class Result:
         return found
 
     def tables(self) -> list[list[Row]]:
-        """Rows that belong into one table: those whose cases are told apart by the same."""
+        """Group the rows into tables. Rows are in the same table if their cases have the same columns."""
         groups: dict[tuple[str, ...], list[Row]] = {}
         for row in self.rows:
             groups.setdefault(tuple(row.case), []).append(row)
         return list(groups.values())
 
     def as_json(self) -> dict[str, Any]:
-        """For the JSON file."""
+        """Return the result as it is written to the JSON file."""
         return {
             "title": self.title,
             "seconds": round(self.seconds, 3),
@@ -88,12 +89,13 @@ class Result:
 
 
 def matches(case: dict[str, str | int], wanted: dict[str, str | int]) -> bool:
-    """Whether they say the same wherever both say something."""
+    """Whether each value in `case` is the same in `wanted`, or `ANY` in one of them."""
     return all(value == ANY or wanted.get(name) in (value, ANY) for name, value in case.items())
 
 
 def medians(rows: Iterable[Row]) -> tuple[list[Row], list[list[Row]]]:
-    """One row for all that differ in nothing but the run, with the median of each figure; and those it came from."""
+    """Merge the rows of several rounds into one for each system and case, with the median of each figure. Also returns
+    the rows that each of them was made from."""
     groups: dict[tuple[object, ...], list[Row]] = {}
     for row in rows:
         groups.setdefault(row.identity, []).append(row)

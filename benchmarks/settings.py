@@ -1,4 +1,4 @@
-"""What all benchmarks of one run share: where, how long, and beside whom."""
+"""What all benchmarks of one run share: the directory, the duration, and the peers."""
 
 from __future__ import annotations
 
@@ -21,30 +21,28 @@ Measured = Iterator[Row | Note]
 
 @dataclass(frozen=True)
 class Settings:
-    """How to run."""
-
     directory: Path
     quick: bool
     peers: tuple[str, ...]
 
     def pick(self, full: T, quick: T) -> T:
-        """One of two, by how long this may take."""
+        """Return `quick` in a quick run, otherwise `full`."""
         return quick if self.quick else full
 
     def with_peers(self, *wanted: str, quick: tuple[str, ...] = ()) -> list[str]:
-        """replidict and those of the wanted peers that take part, in the order in which they run.
+        """Return replidict and those of the wanted peers that take part, in the order in which they run.
 
-        A quick run leaves out all but those of `quick`: starting the others takes most of its time.
+        A quick run has only the peers in `quick`, because starting the others takes most of its time.
         """
         return ["replidict", *(peer for peer in wanted if peer in self.peers and (not self.quick or peer in quick))]
 
     def cluster(self, system: str = "replidict", count: int = 3, **config: Any) -> AbstractContextManager[Cluster]:
-        """A running cluster; see `systems.cluster`."""
+        """Start a cluster; see `systems.cluster`."""
         return cluster(self.directory, system, count, **config)
 
 
 def present_peers(without: list[str]) -> tuple[tuple[str, ...], list[str]]:
-    """The peers that can take part, and for each other one why not."""
+    """Return the peers that can take part, and the reasons why the others can't."""
     reasons = {
         "etcd": etcd.missing(),
         "raft": hashicorp.missing(),
@@ -56,20 +54,20 @@ def present_peers(without: list[str]) -> tuple[tuple[str, ...], list[str]]:
 
 
 def latency(found: dict[str, Any]) -> dict[str, float]:
-    """The figures of one timed loop; where no call succeeded, there is no latency to speak of."""
+    """Return the figures of one timed loop. If no call succeeded, there is no latency."""
     if not found["count"]:
         return {"per s": 0.0}
     return {name: found[name] for name in ("p50 ms", "p99 ms", "max ms", "per s")}
 
 
 def in_microseconds(figures: dict[str, float]) -> dict[str, float]:
-    """The same, for what takes microseconds."""
+    """Convert milliseconds to microseconds."""
     return {
         name.replace(" ms", " us"): value * 1e3 if name.endswith(" ms") else value for name, value in figures.items()
     }
 
 
 def complaints(system: str, found: dict[str, Any]) -> Iterator[Note]:
-    """A note, if some calls failed: their time is not in the figures."""
+    """Yield a note if some calls failed. The figures don't include those calls."""
     if found["errors"]:
         yield Note(f"{system}: {found['errors']} calls failed, the first with {found['error']}")

@@ -1,7 +1,8 @@
-"""Stock PySyncObj as a system under test: its own `ReplDict`, at the best settings that it has for this.
+"""PySyncObj's own `ReplDict` as a system under test, with its fastest settings.
 
-Not an equal: it syncs nothing to disk, and loses acknowledged writes (docs/design.md). It has no linearizable read.
-`appendEntriesUseBatch=False` and a callback with a bare lock are what makes it fast; its defaults take 100 ms a write.
+The comparison is unequal: it syncs nothing to disk, and loses acknowledged writes (docs/design.md). It has no
+linearizable read. By default, a write takes 100 ms; `appendEntriesUseBatch=False` and a callback that only releases a
+lock make it fast.
 """
 
 from __future__ import annotations
@@ -13,17 +14,17 @@ from typing import Any
 from benchmarks.measured_system import Value
 
 PATIENCE = 10.0
-IMPATIENCE = 0.25  # a command sent to a dead leader gets no answer, ever: ask again soon
+IMPATIENCE = 0.25  # a command that was sent to a dead leader is never answered, so try again soon
 
 
 class Stock:
-    """One node, in this process."""
+    """A node in this process."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf
         from pysyncobj.batteries import ReplDict
 
-        # It reports every deletion of applied entries (design, E1) as critical, hundreds of times in a run.
+        # It logs a critical error whenever it deletes applied entries, which is hundreds of times in a run.
         logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
 
         self._success = FAIL_REASON.SUCCESS

@@ -1,4 +1,4 @@
-"""The systems under test as clusters of members, which can be asked who leads, and killed and started one by one."""
+"""Clusters of the systems under test. Their members can be killed and restarted one by one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from replidict.testing.cluster import free_addresses
 
 
 class Member(ABC):
-    """One node, and the client that talks to it."""
+    """A node and its client."""
 
     _client: Child | None = None
 
@@ -35,19 +35,19 @@ class Member(ABC):
     @property
     @abstractmethod
     def node_pid(self) -> int:
-        """Of the process that is the node."""
+        """The id of the node's process."""
 
     def signal(self, number: int) -> None:
-        """Send the process that is the node a signal."""
+        """Send a signal to the node's process."""
         os.kill(self.node_pid, number)
 
     @abstractmethod
     def start(self, **more: Any) -> None:
-        """Start it, without waiting for it."""
+        """Start the node and its client, without waiting until they are ready."""
 
     @abstractmethod
     def kill(self) -> None:
-        """SIGKILL. Does nothing if it does not run."""
+        """Kill the node and its client with SIGKILL. Does nothing if they are not running."""
 
 
 class Embedded(Member):
@@ -62,7 +62,7 @@ class Embedded(Member):
         return self.client.pid
 
     def beside(self, **more: Any) -> Child:
-        """Another process with the same arguments."""
+        """Start another process with the same arguments."""
         return Child(self._kind, {**self._config, **more}, self._program)
 
     @override
@@ -77,7 +77,7 @@ class Embedded(Member):
 
 
 class EtcdMember(Member):
-    """A server, and a client of it in a process of its own."""
+    """An etcd server, and its client in a process of its own."""
 
     def __init__(self, command: list[str], endpoint: str, output: Path) -> None:
         self._command, self._endpoint, self._output = command, endpoint, output
@@ -96,7 +96,7 @@ class EtcdMember(Member):
 
     @override
     def kill(self) -> None:
-        # The server first: it is its death that is timed.
+        # Kill the server first, because the time from its death is measured.
         for each in (self._server, self._client):
             if each is not None:
                 each.kill()
@@ -104,13 +104,13 @@ class EtcdMember(Member):
 
 
 class Cluster:
-    """Members that form one cluster (or a single one)."""
+    """The members of a cluster, or a single one."""
 
     def __init__(self, system: str, members: list[Member]) -> None:
         self.system, self.members = system, members
 
     def start(self) -> None:
-        """Start all, and wait until they agree on a leader and take writes."""
+        """Start all members, and wait until they agree on a leader and accept writes."""
         for member in self.members:
             member.start()
         for member in self.members:
@@ -118,7 +118,7 @@ class Cluster:
         self.leader().client.call("writes", threads=1, seconds=0.2)
 
     def leader(self) -> Member:
-        """The one that all that run say leads."""
+        """Wait until all running members agree on a leader, and return it."""
         found: list[Member] = []
 
         def agreed() -> bool:
@@ -130,16 +130,16 @@ class Cluster:
         return found[0]
 
     def followers(self) -> list[Member]:
-        """Those that run and do not lead."""
+        """Return the running members that don't lead."""
         leader = self.leader()
         return [member for member in self.members if member.alive and member is not leader]
 
     def at(self, place: str) -> Child:
-        """The client at the leader, or at a follower."""
+        """Return the client of the leader, or of a follower."""
         return self.leader().client if place == "leader" else self.followers()[0].client
 
     def cpu_seconds(self) -> float:
-        """What its nodes have used of a processor so far, in user and system mode."""
+        """Return the CPU time that the nodes have used so far, in user and system mode."""
         return sum(cpu_seconds(member.node_pid) for member in self.members)
 
     def kill(self) -> None:
@@ -148,7 +148,7 @@ class Cluster:
 
 
 def embedded(kind: str, root: Path, count: int, program: Path | None = None, **config: Any) -> list[Member]:
-    """Nodes in the processes of their clients; a single one of replidict's has no network."""
+    """Create members that run in the same process as their clients. A single node of replidict has no network."""
     addresses = [None] if kind == "replidict" and count == 1 else free_addresses(count)
     return [
         Embedded(
@@ -192,7 +192,7 @@ _MEMBERS: dict[str, Callable[..., list[Member]]] = {
 
 @contextmanager
 def cluster(directory: Path, system: str, count: int = 3, **config: Any) -> Iterator[Cluster]:
-    """A running cluster in a directory of its own; nothing of it is left at the end."""
+    """Start a cluster in a directory of its own. At the end, kill it and remove the directory."""
     with TemporaryDirectory(prefix=f"{system}-", dir=directory) as root:
         found = Cluster(system, _MEMBERS[system](Path(root), count, **config))
         try:

@@ -1,8 +1,8 @@
-"""A chat: one coroutine for each person, on three nodes; everybody hears everything in the same order.
+"""A chat on three nodes, with a coroutine for each person. Everybody hears everything in the same order.
 
-`d.aio` is the dict for coroutines: hundreds of writes are under way at a time without a thread for any of them, and a
-stream is followed by an asynchronous iterator. What happens once in the whole cluster (here a doorkeeper) is a task
-that runs on the node that leads; when its machine dies, another one's begins.
+`d.aio` is the dict for coroutines. Hundreds of writes can be in flight without a thread for each, and a stream is read
+with an asynchronous iterator. What only one node of the cluster should do (here, opening the door) is a task that runs
+on one node at a time. If that node's machine dies, another node starts the task.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ PEOPLE, LINES = 30, 10
 
 
 async def talk(room: Room, name: str) -> None:
-    """One person, who says something, waits until everybody can hear it, and goes on."""
-    async with room.lease() as here:  # whoever leaves is off the list, for whatever reason
+    """Say something, wait until everybody can hear it, and go on."""
+    async with room.lease() as here:  # removes the person from the list, even after a crash
         await room.set(f"people/{name}", "here", lease=here)
         for line in range(LINES):
             await room.stream("said/").append(f"{name}: line {line}")
 
 
 async def listen(room: Room) -> list[str]:
-    """What is heard on one node, in order."""
+    """Return what is heard on one node, in order."""
     async with room.stream("said/").follow(after=0) as lines:
         return [str((await anext(lines)).value) for _ in range(PEOPLE * LINES)]
 
 
 async def open_the_door(room: Room, held: Held) -> None:
-    """Done by one node of the cluster. The fence refuses this write if it has lost the lead meanwhile."""
+    """Runs on one node of the cluster. `fence` refuses the write if that node is no longer the leader."""
     await room.set("door", "open", fence=held)
 
 

@@ -1,14 +1,14 @@
 """Copy a diskcache or a shelve into a dict: `python examples/copy_store.py SOURCE DIRECTORY`.
 
-SOURCE is the directory of a `diskcache.Cache` or the path that was given to `shelve.open`; DIRECTORY is that of a
-node. A node that runs there, `replidict serve` for instance, is used as it is; else one is opened for as long as this
-takes.
+SOURCE is the directory of a `diskcache.Cache`, or the path that was passed to `shelve.open`. DIRECTORY is that of a
+node. If a node is running there, from `replidict serve` for instance, the program uses it; otherwise it runs one while
+it copies.
 
-A key that is in the dict already stays as it is. So the copy can be interrupted, even killed, and begun again: it
-goes on with what is missing. Times to live go along; tags, which diskcache has, do not. What replidict can't keep, an
-object of a class of your own for instance, is named at the end, and the exit status is 1.
+Keys that are in the dict already are not changed. So you can interrupt the program, even kill it, and start it again:
+it copies what is missing. Times to live are copied, but not diskcache's tags. Entries that replidict can't store, such
+as objects of your own classes, are listed at the end, and the exit status is 1.
 
-Both sources keep pickles: copy only from files that you trust.
+Both sources contain pickles, so copy only from files that you trust.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/co
 from replidict import EncodingError, ReplicatedDict, Transaction
 
 PIECE = 200
-"""Entries in one transaction."""
+"""How many entries one transaction copies."""
 
 Dict = ReplicatedDict[Any, Any]
 
@@ -58,7 +58,7 @@ def main(source: Path, directory: Path) -> None:
 
 
 def from_diskcache(source: Path) -> tuple[int, Iterator[Entry]]:
-    """How many entries a diskcache has, and those that have not expired, in its order."""
+    """Return the number of entries in a diskcache, and those that have not expired, in its order."""
     import diskcache  # type: ignore[import-untyped]
 
     def entries() -> Iterator[Entry]:
@@ -74,25 +74,26 @@ def from_diskcache(source: Path) -> tuple[int, Iterator[Entry]]:
 
 
 def from_shelve(source: Path) -> tuple[int, Iterator[Entry]]:
-    """How many entries a shelve has, and all of them. A value that can't be unpickled here is an `Exception`."""
+    """Return the number of entries in a shelve, and the entries. If a value can't be unpickled, the exception takes its
+    place."""
 
     def entries() -> Iterator[Entry]:
         with shelf:
             for key in shelf:
                 try:
                     yield Entry(key, shelf[key])
-                except Exception as error:  # noqa: BLE001 -- whatever unpickling raises
+                except Exception as error:  # noqa: BLE001 -- unpickling can raise anything
                     yield Entry(key, error)
 
     try:
-        shelf = shelve.open(str(source), "r")  # noqa: S301, SIM115 -- what the user wants to read
+        shelf = shelve.open(str(source), "r")  # noqa: S301, SIM115 -- the user trusts this file; `entries` closes it
     except dbm.error as error:
         raise click.BadParameter(f"{source} is neither a diskcache nor a shelve: {error}") from None
     return len(shelf), entries()
 
 
 def copy(entries: Iterator[Entry], total: int, d: Dict) -> tuple[int, list[str]]:
-    """Copy what is not there yet, with a progress bar. How many entries that was, and why others were refused."""
+    """Copy the missing entries, with a progress bar. Returns how many were copied, and why others were refused."""
     copied, refused, piece = 0, list[str](), list[Entry]()
     with click.progressbar(length=total, label="copying", show_pos=True, file=sys.stderr) as bar:
         for number, entry in enumerate(entries, 1):
@@ -108,7 +109,8 @@ def copy(entries: Iterator[Entry], total: int, d: Dict) -> tuple[int, list[str]]
 
 
 def put(piece: list[Entry], d: Dict, refused: list[str]) -> int:
-    """Store those of a piece that are not there, in one step if they fit into one command. How many these were."""
+    """Store the missing entries of a piece, in one transaction if they fit into one command. Returns how many were
+    stored."""
     try:
         return d.transact(put_absent, piece)
     except EncodingError:
@@ -126,7 +128,7 @@ def put_absent(t: Transaction[Any, Any], piece: list[Entry]) -> int:
 
 
 def put_alone(entry: Entry, d: Dict, refused: list[str]) -> int:
-    """Store an entry by a command of its own, which may be larger than a transaction."""
+    """Store one entry with a command of its own, which may be larger than a transaction."""
     try:
         return int(d.add(entry.key, entry.value, ttl=entry.ttl))
     except EncodingError as error:

@@ -1,8 +1,8 @@
-"""A job that runs every so often on exactly one machine of the cluster, whichever lives.
+"""A job that runs at regular intervals on exactly one machine of the cluster.
 
-All machines stand for the same name, and one leads. When it is gone, another one goes on where it was: what was done
-last stands in the dict, and is written with the fence of the leader, so one that was paused and woke up too late can't
-say that it did anything.
+All machines are candidates, and one of them leads. If it fails, another one continues where it stopped, because the
+dict has the number of the last run. That number is written with the leader's fence, so a machine that was paused for
+too long can't change it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EVERY = 0.2  # seconds
 
 
 def run_every(d: Dict, name: str, seconds: float, job: str) -> Leadership:
-    """Have a job run in one process at a time; `name` is that of the job."""
+    """Run a job every `seconds`, in one process at a time. `name` identifies the job on all machines."""
 
     def work(held: Held) -> None:
         while not held.lost.wait(seconds):
@@ -29,7 +29,7 @@ def run_every(d: Dict, name: str, seconds: float, job: str) -> Leadership:
             try:
                 d.set(f"cron/{name}", count, fence=held)
             except LockLost:
-                return  # another one leads, and has done it
+                return  # another machine leads now
 
     return d.run_as_leader(f"cron/{name}", work, ttl=2.0, info=job)
 

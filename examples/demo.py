@@ -1,9 +1,10 @@
 """A dict that survives the death of its leader: `make demo`, or `python -m examples.demo`.
 
-Three nodes, each a process of its own on this machine, share one dict. The whole Unicode character database goes in;
-halfway, the leader is killed with SIGKILL. The exit status is 0 only if every entry is on every node at the end.
+Three nodes share a dict. Each is a process of its own on this machine. The demo stores all characters of the Unicode
+database, and kills the leader with SIGKILL halfway. The exit status is 0 only if every entry is on every node at the
+end.
 
-This file is the story. What the nodes do is in `demo_node.py`, and that is where `ReplicatedDict` is used.
+This file starts, kills and compares the nodes. What they do with `ReplicatedDict` is in `demo_node.py`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ PIECE = 1_000
 """Entries in one `update()`, which is one atomic write."""
 
 PATIENCE = 120
-"""Seconds after which something is badly wrong, and the demo gives up."""
+"""The demo gives up after this many seconds."""
 
 
 def main() -> int:
@@ -123,7 +124,7 @@ class Node:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # Ctrl-C is for the demo, which ends its nodes itself
+            process_group=0,  # so that Ctrl-C reaches only the demo, which then kills its nodes
         )
 
     @property
@@ -136,7 +137,7 @@ class Node:
         return self.process.pid
 
     def kill(self) -> None:
-        """SIGKILL: nothing is flushed, nothing is closed, nobody is told."""
+        """Kill the process with SIGKILL, so that it can't flush or close anything."""
         if self._process is not None:
             with self._process:
                 self._process.kill()
@@ -182,7 +183,8 @@ def catch_up(node: Node) -> None:
 
 
 def find_leader(nodes: list[Node]) -> Node:
-    """The node that all of these agree on, as soon as they do. (A lone dict has no need to ask: it waits by itself.)"""
+    """Wait until all these nodes agree on a leader, and return it. (Programs don't need to do that: the dict waits by
+    itself.)"""
     while True:
         leaders = {node.ask("status")["leader"] for node in nodes}
         for node in nodes:
@@ -192,7 +194,8 @@ def find_leader(nodes: list[Node]) -> Node:
 
 
 def load(node: Node, start: int, end: int) -> float:
-    """Write the characters in this range, with a bar on a terminal, else a line for each tenth. Returns the seconds."""
+    """Write the characters in this range, with a progress bar on a terminal, or else a line for each tenth. Returns the
+    seconds."""
     begin, total, terminal = time.monotonic(), len(characters()), sys.stdout.isatty()
     for first in range(start, end, PIECE):
         last = min(first + PIECE, end)
@@ -206,7 +209,8 @@ def load(node: Node, start: int, end: int) -> float:
 
 
 def free_addresses(count: int) -> list[str]:
-    """Ports that are free, and that no outgoing connection is given: a node that comes back needs its own again."""
+    """Return addresses with free ports that are never used for outgoing connections, because a restarted node needs its
+    port again."""
     found: list[str] = []
     for port in random.sample(range(20_000, 30_000), 1_000):
         if len(found) == count:
@@ -225,7 +229,7 @@ def say(line: str) -> None:
 
 
 def stop(number: int, frame: object) -> NoReturn:
-    signal.signal(number, signal.SIG_IGN)  # a second Ctrl-C must not keep the nodes alive
+    signal.signal(number, signal.SIG_IGN)  # a second Ctrl-C must not prevent the demo from killing its nodes
     sys.exit(f"\nstopped: {signal.Signals(number).name}")
 
 

@@ -1,6 +1,7 @@
-"""One node of the demo: a process that opens a `ReplicatedDict` and does what the lines on its standard input say.
+"""One node of the demo: a process that opens a `ReplicatedDict` and executes commands from its standard input.
 
-Each line is a JSON list, a command with its arguments; each gets one line of JSON as the answer. You can type them:
+Each command is a line with a JSON list: its name and its arguments. The answer is one line of JSON. You can type
+commands:
 
     $ python -m examples.demo_node data
     ["set", "hello", "distributed"]
@@ -8,7 +9,7 @@ Each line is a JSON list, a command with its arguments; each gets one line of JS
     ["get", "hello"]
     {"result": "distributed"}
 
-The process ends when its input does, so none is left behind by a demo that was killed.
+The process exits when its input ends, so no node survives a demo that was killed.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ Dict = ReplicatedDict[str, Any]
 def main() -> None:
     path, *addresses = sys.argv[1:]
     address, peers = (addresses[0], addresses[1:]) if addresses else (None, [])
-    logging.basicConfig(level=logging.ERROR)  # that peers come and go is what the demo is about
+    logging.basicConfig(level=logging.ERROR)  # don't warn about lost peers: the demo kills them
     with ReplicatedDict[str, Any](
         path, address=address, peers=peers, timeout=4
-    ) as d:  # whoever is left alone ends soon
+    ) as d:  # a node whose peers are gone exits soon
         for line in sys.stdin:
             try:
                 answer = {"result": perform(d, json.loads(line))}
@@ -40,7 +41,7 @@ def main() -> None:
             try:
                 print(json.dumps(answer), flush=True)
             except BrokenPipeError:
-                break  # nobody listens any more
+                break  # the demo has exited
 
 
 def perform(d: Dict, command: list[Any]) -> Any:
@@ -64,7 +65,7 @@ def perform(d: Dict, command: list[Any]) -> Any:
 
 
 def update(d: Dict, entries: dict[str, Any]) -> None:
-    """Store all of these at once. To store the same again changes nothing, so after any failure: once more."""
+    """Store all of these at once. Storing them twice changes nothing, so try again after any failure."""
     for attempts_left in (2, 1, 0):
         try:
             d.update(entries)
@@ -75,7 +76,7 @@ def update(d: Dict, entries: dict[str, Any]) -> None:
 
 
 def compare(d: Dict, expected: dict[str, Any]) -> dict[str, Any]:
-    """What this node's copy holds, against what it should."""
+    """Compare this node's copy with the expected entries."""
     found = d.snapshot()
     return {
         "entries": len(found),
@@ -88,7 +89,7 @@ def compare(d: Dict, expected: dict[str, Any]) -> dict[str, Any]:
 
 @cache
 def characters() -> list[tuple[str, dict[str, Any]]]:
-    """Every named character of Unicode, as this Python knows it: name, and what there is to say about it."""
+    """Return the name and the properties of every named character of Unicode, according to this version of Python."""
     found = []
     for code in range(sys.maxunicode + 1):
         char = chr(code)

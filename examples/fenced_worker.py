@@ -1,8 +1,8 @@
-"""A worker that must not write once it has lost its lock, whatever held it up.
+"""A worker that can't write after it has lost its lock, no matter what held it up.
 
-A lock alone is not enough: between a check and the write that follows it, a process can be stopped, swapped out or cut
-off for longer than its lease, and another one has the lock when it goes on. So the write carries the token of the lock,
-and the log decides: with a token that is no longer the holder's, nothing is changed.
+A lock alone is not enough. Between a check and the write that follows, a process can be stopped, swapped out or cut off
+for longer than its lease, and another process can acquire the lock. So the write carries the lock's token. When the
+write is applied, the token must still be that of the holder; otherwise nothing is changed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from replidict import Held, LockLost
 
 
 def transfer(d: Dict, held: Held, amount: int) -> None:
-    """Move money from one account to the other; the lock is held, or was until a moment ago."""
+    """Move money from one account to the other. The caller holds the lock, or did until a moment ago."""
     d.barrier()
     accounts = d["accounts"]
     moved = {"ann": accounts["ann"] - amount, "bob": accounts["bob"] + amount}
@@ -31,7 +31,8 @@ def main() -> None:
             transfer(one, held, 10)
             print("moved 10:        ", one["accounts"], f"with token {held.token}")
 
-        # The worker on machine one is late: it believes to have the lock, but another one has had it meanwhile.
+        # The worker on machine one is late: it still believes that it has the lock, but another one has acquired it
+        # meanwhile.
         with two.lock("accounts", info="the worker on machine two") as later:
             transfer(two, later, 20)
             print("moved 20:        ", two["accounts"], f"with token {later.token}")

@@ -1,7 +1,7 @@
-"""A queue with workers on all nodes: each job is done once, also if the worker dies that has it.
+"""A queue with workers on all nodes. Each job is done once, even if the worker that has it dies.
 
-The result is written and the job removed in one command. So a worker that was held up until its job was given to
-another writes nothing.
+One command writes the result and removes the job. So a worker that was held up until its job was given to another one
+writes nothing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from examples.local import Dict, three_nodes
 
 
 def work(d: Dict) -> int:
-    """Do jobs until there are none. Returns how many this worker has done."""
+    """Do jobs until there are none left. Returns how many this worker has done."""
     jobs, done = d.queue("jobs/"), 0
     while True:
         try:
@@ -34,7 +34,7 @@ def main() -> None:
         for number in range(40):
             nodes[number % 3].queue("jobs/").put(number)
         nodes[2].queue("jobs/").get()
-        nodes[2].close()  # as a process that ends; the job of one that is killed is given to another after its ttl
+        nodes[2].close()  # like a process that exits; if one is killed, its job is free again after the ttl
         done = list(threads.map(work, nodes[:2]))
         print(f"40 jobs, {len(nodes[0].scan('square/'))} done, by worker: {done}")
 

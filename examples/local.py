@@ -1,4 +1,4 @@
-"""A cluster to try things on: three nodes in this process. Real ones are on three machines."""
+"""A cluster for trying things out: three nodes in this process. A real cluster has three machines."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ Dict = ReplicatedDict[Any, Any]
 
 @contextmanager
 def three_nodes() -> Iterator[list[Dict]]:
-    """Three nodes of one dict, ready for use; closed, and their data removed, at the end."""
-    logging.getLogger("replidict").setLevel(logging.ERROR)  # not every connection that waits for a node to start
+    """Open three nodes of one dict, and wait until they are ready. At the end, close them and delete their data."""
+    logging.getLogger("replidict").setLevel(logging.ERROR)  # don't warn about nodes that have not started yet
     addresses = free_addresses(3)
     with TemporaryDirectory(prefix="replidict-") as directory, ExitStack() as stack:
         nodes = []

@@ -1,5 +1,5 @@
-"""Three hosts with the service in `notes_service.py`, started by one command. The hosts are ports and directories of
-this machine. One is killed, and the others go on with what a user and her agent have begun there.
+"""Starts three hosts with the service in `notes_service.py`. The hosts are ports and directories of this machine. One
+is killed, and the others continue what a user and her agent have begun there.
 
     python examples/notes_hosts.py
 """
@@ -20,7 +20,8 @@ from examples.web_hosts import Host, ask, three_hosts
 
 
 async def note(web: str, text: str, session: str | None = None) -> tuple[str, list[str]]:
-    """Have an agent add a note at a host, in a new session or in one of before. The session, and all of its notes."""
+    """Have an agent add a note on a host, in a new session or in an existing one. Returns the session and all its
+    notes."""
     async with Client(f"http://{web}/mcp/") as agent:
         session = session or (await agent.call_tool("create_session")).data
         notes = (await agent.call_tool("note", {"text": text, "session_id": session})).data
@@ -29,7 +30,7 @@ async def note(web: str, text: str, session: str | None = None) -> tuple[str, li
 
 def tell(first: Host, *others: Host) -> None:
     for host in (first, *others):
-        ask(host.web, "GET", "/openapi.json")  # waits until it serves
+        ask(host.web, "GET", "/openapi.json")  # waits until the host answers
     with httpx2.Client() as alice:
         alice.post(f"http://{first.web}/login?name=alice").raise_for_status()
         session, notes = asyncio.run(note(first.web, "buy milk"))

@@ -1,14 +1,14 @@
 """Notes for people and their agents: a FastAPI service with logins, a rate limit and a FastMCP server.
 
-All of its state is in one dict. So a host can go on with what was begun on another one, also when that has died.
+All of its state is in one dict. So a host can continue what was begun on another one, even if that one has died.
 
-On each host it is started with the arguments of the dict there:
+Start it on each host, with the arguments of the dict there:
 
     export SERVICE='{"path": "data", "address": "10.0.0.1:7000", "peers": ["10.0.0.2:7000", "10.0.0.3:7000"]}'
     uvicorn examples.notes_service:app
 
-and with the network's credentials among them, as the hosts are not one machine. With `"share": true`, a host can have
-several workers. `notes_hosts.py` beside it starts three hosts, and kills one.
+Add the credentials of the network, because the hosts are different machines. With `"share": true`, a host can have
+several workers. `notes_hosts.py` starts three hosts and kills one.
 """
 
 import json
@@ -58,7 +58,7 @@ async def login(name: str, response: Response) -> None:
 
 
 async def user(login: Annotated[str, Cookie()]) -> str:
-    """Who it is that asks, wherever they have logged in."""
+    """Return the name of the user, who may have logged in on any host."""
     name = await logins.get(login, linearizable=True)
     if name is None:
         raise HTTPException(401)
@@ -67,7 +67,7 @@ async def user(login: Annotated[str, Cookie()]) -> str:
 
 @app.get("/hello")
 async def hello(name: Annotated[str, Depends(user)]) -> str:
-    """Greet a user ten times an hour, whichever hosts are asked."""
+    """Greet a user, up to ten times an hour on all hosts together."""
     if not await limiter.hit(LIMIT, name):
         raise HTTPException(429)
     return f"hello {name}"

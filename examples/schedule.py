@@ -1,7 +1,8 @@
-"""Cron for several machines: each run of each job is done by one node, whichever is there.
+"""Cron for several machines: each run of a job is done by one of the nodes.
 
-Every node looks at the clock and tries to `add` the run to the dict; `add` is true for exactly one of them. A node that
-dies is not missed. If it dies during a run, the run stays "started": a job that must not be lost checks for that.
+When a run is due, every node tries to `add` it to the dict, and `add` returns true on exactly one of them. If a node
+dies, the others do the next runs. If it dies during a run, that run stays "started". A job that must not be lost has to
+look for such runs.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from examples.local import Dict, three_nodes
 
 
 def run_if_due(d: Dict, me: str, job: str, every: float, work: Callable[[], None]) -> bool:
-    """Do the work if this interval's run is still free. Returns whether this node did it."""
+    """Do the work, unless another node has taken this interval's run. Returns whether this node did it."""
     run = int(time.time() / every)  # the same number on all nodes, as far as their clocks agree
     if not d.add(("run", job, run), ("started", me)):
         return False
     work()
     d["run", job, run] = ("done", me)
-    d.pop(("run", job, run - 100), None)  # the last hundred are history enough
+    d.pop(("run", job, run - 100), None)  # keep the last hundred runs
     return True
 
 

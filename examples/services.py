@@ -1,7 +1,8 @@
-"""Services that are listed as long as their processes live.
+"""A list of the services whose processes are alive.
 
-Each process attaches its address to a lease, which the node's own thread renews. When the process dies, nobody has to
-notice and to clean up: the lease ends, and the address is gone on all nodes. When it stops in order, that is at once.
+Each process attaches its address to a lease, which the node's own thread renews. If the process dies, nobody has to
+notice it or clean up: the lease expires, and the address disappears on all nodes. If the process exits normally, that
+happens at once.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ sys.path.insert(0, str(Path(__file__).parent.parent))  # for `python examples/se
 from examples.local import Dict, three_nodes
 from replidict import Lease
 
-TTL = 2.0  # seconds: so long after its death a service may still be listed
+TTL = 2.0  # how long a dead service may still be listed, in seconds
 
 
 def register(d: Dict, service: str, address: str) -> Lease:
-    """List an address until the lease that is returned ends."""
+    """List an address for as long as the returned lease lasts."""
     lease = d.lease(TTL)
     d.set(f"services/{service}/{address}", {"since": time.time()}, lease=lease)
     return lease
 
 
 def addresses(d: Dict, service: str) -> list[str]:
-    """Where a service is to be found now."""
+    """Return the current addresses of a service."""
     prefix = f"services/{service}/"
     return sorted(key.removeprefix(prefix) for key in d if key.startswith(prefix))
 
@@ -38,7 +39,7 @@ def main() -> None:
         print("three are there:  ", *addresses(nodes[0], "mail"))
         leases[0].revoke()
         print("one has stopped:  ", *addresses(nodes[0], "mail"))
-        nodes[2].close()  # as a process that ends; one that is killed is listed for TTL seconds more
+        nodes[2].close()  # like a process that exits; one that is killed is listed for up to TTL seconds
         nodes[0].barrier()
         print("one is gone:      ", *addresses(nodes[0], "mail"))
         leases[1].check()  # raises LeaseLost if nobody could renew it

@@ -1,8 +1,8 @@
-"""Settings that all machines share: changed rarely and safely, read all the time at the cost of a dict.
+"""Settings that all machines share. They change rarely, and reading them is as fast as reading a dict.
 
-A plain read is this node's own copy and asks nobody, so a service keeps its settings through any failure of the
-network. `max_staleness` is for the few that must not be old, `compare_and_set` for people who edit at the same time,
-and a watch for what must be set up anew when a setting changes.
+A plain read uses this node's own copy, so a service has its settings even if the network fails. Use `max_staleness` for
+the few settings that must not be old, `compare_and_set` where several people edit, and a watch for code that must run
+when a setting changes.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ DEFAULTS = {"log_level": "INFO", "max_upload_mb": 20, "maintenance": False}
 
 
 def setting(d: Dict, name: str) -> Any:
-    """No network: fast, and good while the cluster is cut off. May lag by the time a message takes."""
+    """Read a setting from this node's copy. That is fast, and works while the cluster is cut off, but the value may be
+    slightly out of date."""
     return d.get(name, DEFAULTS[name])
 
 
 def in_maintenance(d: Dict) -> bool:
-    """At most a second old. If nobody can tell, be careful."""
+    """Read a setting that must be at most a second old. If that is not possible, assume the worst."""
     try:
         return bool(d.get("maintenance", False, max_staleness=1.0))
     except ReadTimeout:
@@ -36,17 +37,17 @@ def in_maintenance(d: Dict) -> bool:
 
 
 def edit(d: Dict, name: str, old: Any, new: Any) -> bool:
-    """Change what was seen on the screen, unless someone else has changed it meanwhile."""
+    """Change a setting, unless someone else has changed it since `old` was shown to the user."""
     return d.compare_and_set(name, old, new)
 
 
 def reload_on_change(d: Dict, apply: Callable[[str, Any], object]) -> Watch[Any, Any]:
-    """Apply each setting now, and again whenever it changes, in a thread that ends with the watch (or the dict)."""
+    """Apply each setting now and whenever it changes, in a thread that ends when the watch or the dict is closed."""
     watch = d.watch(snapshot=True, resync=True)
 
     def follow() -> None:
         for change in watch:
-            # A snapshot replaces all that was: what is absent has its default, perhaps since a moment ago.
+            # A snapshot has all keys, so settings that are missing in it have their defaults.
             settings = dict(DEFAULTS) if change.kind == "snapshot" else {}
             for event in change.events:
                 settings[event.key] = event.value if event.kind == "set" else DEFAULTS[event.key]
@@ -60,9 +61,9 @@ def reload_on_change(d: Dict, apply: Callable[[str, Any], object]) -> Watch[Any,
 def main() -> None:
     with three_nodes() as (one, two, three):
         for name, value in DEFAULTS.items():
-            one.add(name, value)  # the first node of all to start writes them; nobody's changes are undone
-        two.update(log_level="DEBUG", max_upload_mb=50)  # both at once, on every node
-        three.barrier()  # for this demonstration: all that was written before is in this node's copy now
+            one.add(name, value)  # only the first node to start writes them, so nobody's changes are overwritten
+        two.update(log_level="DEBUG", max_upload_mb=50)  # changes both at once, on every node
+        three.barrier()  # for this demo: wait until this node's copy has everything written so far
         print("on the third node:", {name: setting(three, name) for name in DEFAULTS})
         print("first editor, 50 to 80:", edit(one, "max_upload_mb", 50, 80))
         print("second editor, 50 to 10:", edit(three, "max_upload_mb", 50, 10), "- reload the page")

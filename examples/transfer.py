@@ -1,8 +1,8 @@
-"""Money that moves between accounts: taken here and put there in one step, or not at all.
+"""Transfers between accounts: each happens completely or not at all.
 
-Several nodes transfer at once, between the same few accounts. `transact` calls the function again when others have
-changed what it read, so it never overdraws an account; whoever adds up all accounts in a transaction sees no money on
-its way. Amounts are `Decimal`, which `increment` adds exactly.
+Several nodes transfer money between the same few accounts at the same time. If another node has changed what the
+function read, `transact` calls it again, so no account is overdrawn. A transaction that adds up all accounts never
+misses money that is on its way. Amounts are `Decimal`, which `increment` adds exactly.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ACCOUNTS = ["ann", "bob", "cem", "dora"]
 
 
 def transfer(t: Transaction[Any, Any], source: str, target: str, amount: Decimal) -> bool:
-    """Move an amount. Returns whether there was enough."""
+    """Move an amount, if there is enough. Returns whether there was."""
     if t[f"account/{source}"] < amount:
         return False
     t.increment(f"account/{source}", -amount)
@@ -32,7 +32,7 @@ def transfer(t: Transaction[Any, Any], source: str, target: str, amount: Decimal
 
 
 def trade(d: Dict, times: int) -> int:
-    """Transfer between any two accounts, so many times. Returns how often there was enough."""
+    """Make `times` transfers between random accounts. Returns how many succeeded."""
     done = 0
     for _ in range(times):
         source, target = random.sample(ACCOUNTS, 2)

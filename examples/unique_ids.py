@@ -1,7 +1,7 @@
-"""Numbers that are never given out twice, by any node, at the cost of one write per thousand.
+"""Numbers that are unique in the cluster, at the cost of one write per thousand.
 
-Each process takes a block of numbers with one `increment` and hands them out from memory. What is left of a block when
-its process dies is never used: unique and growing per process, but with gaps.
+Each process takes a block of numbers with one `increment`, and hands them out from memory. If it dies, the rest of its
+block is never used. So the numbers of a process are unique and ascending, but have gaps.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from replidict import NotCommitted, OutcomeUnknown
 
 
 def take_block(d: Dict, name: str, size: int) -> range:
-    """A block of numbers that is this caller's alone."""
+    """Return a block of numbers that no other caller gets."""
     while True:
         try:
             end = int(d.increment(name, size))
         except (NotCommitted, OutcomeUnknown):
-            continue  # taken or not, the next round takes another one; at worst this block is never used
+            continue  # take another block; if this one was taken after all, its numbers are never used
         return range(end - size, end)
 
 

@@ -1,5 +1,6 @@
-"""Three hosts with four workers each of the service in `web_service.py`, started by one command. The hosts are ports
-and directories of this machine. All have the same settings and count together; the worker that runs the job is killed.
+"""Starts three hosts with the service in `web_service.py`, with four workers each. The hosts are ports and directories
+of this machine. All workers have the same settings and a common counter. The worker that runs the job is killed, and
+another one takes over.
 
     python examples/web_hosts.py [WORKERS]
 """
@@ -29,7 +30,7 @@ PATIENCE = 60.0  # seconds
 
 
 class Host:
-    """A service on one host, as it is started there, but without credentials: this is loopback."""
+    """A host with a service. It is started as on a real host, but without credentials, because it uses loopback."""
 
     def __init__(
         self, directory: str, service: str, workers: int, addresses: list[str], address: str, web: str
@@ -50,11 +51,11 @@ class Host:
                 env=os.environ | {"SERVICE": json.dumps(self._arguments)},
                 stdout=log,
                 stderr=log,
-                start_new_session=True,  # Ctrl-C is for this program, which ends the hosts in order
+                start_new_session=True,  # so that Ctrl-C reaches only this program, which then ends the hosts
             )
 
     def kill(self) -> None:
-        """End the server as a host does that loses its power. It has only one worker."""
+        """Kill the server, as a power failure would. The host must have only one worker."""
         self._server.kill()
         self._server.wait()
 
@@ -65,13 +66,13 @@ class Host:
         self._server.wait()
 
     def told(self) -> str:
-        """What it has logged."""
+        """Return what the server has logged."""
         return self._log.read_text()
 
 
 @contextmanager
 def three_hosts(service: str, workers: int = 1) -> Iterator[list[Host]]:
-    """Three hosts with a service, until the end of the block. If that is an error, what they have logged is printed."""
+    """Run a service on three hosts during the `with` block. If the block raises, print what they have logged."""
     *addresses, first, second, third = free_addresses(6)
     with TemporaryDirectory(prefix="replidict-web-") as directory:
         hosts: list[Host] = []
@@ -90,7 +91,8 @@ def three_hosts(service: str, workers: int = 1) -> Iterator[list[Host]]:
 
 
 def ask(web: str, method: str, path: str, body: object = None) -> Any:
-    """What a worker of the host answers. Another one is asked if it died before it did."""
+    """Return a host's answer to a request. Tries again if the host does not answer, for instance because the worker has
+    died."""
     deadline = time.monotonic() + PATIENCE
     while True:
         connection = HTTPConnection(web, timeout=PATIENCE)
@@ -106,7 +108,7 @@ def ask(web: str, method: str, path: str, body: object = None) -> Any:
 
 
 def wait_until(web: str, path: str, wanted: Any) -> Any:
-    """Ask a host until its answer is as wanted."""
+    """Ask a host until `wanted` accepts its answer, and return the answer."""
     deadline = time.monotonic() + PATIENCE
     while not wanted(answer := ask(web, "GET", path)):
         if time.monotonic() > deadline:

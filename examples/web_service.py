@@ -1,14 +1,14 @@
-"""A web service with several workers on each of several hosts, which all share one dict: settings, a counter, and a job
-that runs once in the whole cluster.
+"""A web service on several hosts, with several workers on each. They all share one dict, with settings, a counter, and
+a job that runs in one worker at a time.
 
-On each host it is started with the arguments of the dict there, the same for each worker:
+Start it on each host, with the arguments of the dict there. They are the same for all workers of a host:
 
     export SERVICE='{"path": "data", "address": "10.0.0.1:7000", "peers": ["10.0.0.2:7000", "10.0.0.3:7000"]}'
     uvicorn --workers 4 examples.web_service:app
 
-and with the network's credentials among them, as the hosts are not one machine.
+Add the credentials of the network, because the hosts are different machines.
 
-`web_hosts.py` beside it does that for three hosts, and shows what it is good for.
+`web_hosts.py` does this for three hosts, and shows what happens when a worker is killed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ EVERY = 0.1  # seconds between two runs of the job
 
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
-    """Each worker has the dict open while it serves, and stands for the job. The first one of a host runs the node."""
+    """Each worker has the dict open while it serves, and is a candidate for running the job. The first worker on a host
+    starts the node's process."""
     async with replidict.aio.open(**json.loads(os.environ["SERVICE"]), share=True) as a:
         app.state.a = a
         async with a.run_as_leader("report", partial(report, a), ttl=2.0, info=str(os.getpid())):
@@ -43,18 +44,18 @@ async def lifespan(app: Starlette) -> AsyncIterator[None]:
 
 
 async def report(a: AsyncDict[str, Any], held: Held) -> None:
-    """The job. A worker that was held up, and does not lead any more, can't say that it has done it."""
+    """Run the job. If a worker was held up and no longer leads, `fence` refuses its write."""
     try:
         while True:
             done = await a.get("reports", 0, linearizable=True)
             await a.set("reports", done + 1, fence=held)
             await asyncio.sleep(EVERY)
     except LockLost:
-        pass  # another one leads
+        pass  # another worker leads now
 
 
 async def settings(request: Request) -> JSONResponse:
-    """All settings, from this worker's memory."""
+    """Return all settings, from this worker's copy."""
     return JSONResponse(dict(request.app.state.a.scan("settings/")))
 
 
@@ -65,12 +66,12 @@ async def change(request: Request) -> JSONResponse:
 
 
 async def count(request: Request) -> JSONResponse:
-    """Count a request. It is counted once, whatever happens meanwhile."""
+    """Count a request. It is never counted twice, even if the leader fails."""
     return JSONResponse({"total": await request.app.state.a.increment("requests"), "pid": os.getpid()})
 
 
 async def job(request: Request) -> JSONResponse:
-    """Which process runs the job, and how often it was done."""
+    """Return which process runs the job, and how often the job was done."""
     a = request.app.state.a
     leader = a.leader("report")
     return JSONResponse({"pid": leader and int(leader.info), "done": await a.get("reports", 0)})

@@ -1,4 +1,4 @@
-"""The benchmarks, in the order in which they run; each module measures one thing."""
+"""The benchmarks, in the order in which they run. Each module measures one thing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes from coroutines of one event loop, and from threads beside them."""
+"""Writes from coroutines in one event loop, compared with writes from threads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def measure(settings: Settings) -> Measured:
         with settings.cluster(system) as cluster:
             for place in ("leader", "follower"):
                 client = cluster.at(place)
-                client.call("writes", threads=1, seconds=seconds / 4)  # connections, caches and branches warm up
+                client.call("writes", threads=1, seconds=seconds / 4)  # warm up
                 found = client.call("writes", threads=64, seconds=seconds)
                 yield Row(system, {"at": place, "by": THREADS}, latency(found))
                 yield from complaints(f"{system}, {THREADS}", found)

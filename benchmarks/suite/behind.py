@@ -1,4 +1,4 @@
-"""A follower that was away comes back: how long until it is level, while the others go on writing."""
+"""Measures how long a follower that was killed takes to catch up while the others go on writing."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from benchmarks.systems import Cluster
 def come_back(
     cluster: Cluster, meanwhile: Callable[[list[Child]], Any], *, threads: int, seconds: float
 ) -> tuple[dict[str, float], dict[str, Any]]:
-    """Kill a follower, have the others do something, start it again under load, and wait until it is level.
+    """Kill a follower, call `meanwhile` with the clients of the others, restart the follower, and wait until it has
+    caught up.
 
-    Returns the figures, and those of the leader's writes from the restart on, for so many seconds.
+    Returns the figures, and those of the leader's writes in the `seconds` after the restart.
     """
     leader = cluster.leader().client
     follower = cluster.followers()[0]
@@ -26,7 +27,7 @@ def come_back(
     follower.start()
     opened = follower.client.greeting.result(120)["opened"]
     there = perf_counter()
-    # A barrier passes once this node's copy includes all that was acknowledged anywhere before it.
+    # A barrier returns when this node has applied everything that was acknowledged on any node before.
     follower.client.call("barrier")
     level = perf_counter()
     installed = float(follower.client.call("status")["snapshots_installed"])

@@ -1,4 +1,4 @@
-"""What makes a benchmark."""
+"""The definition of a benchmark."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from benchmarks.settings import Measured, Settings
 
 @dataclass(frozen=True)
 class Benchmark:
-    """A name to call it by, what it measures, and how to read it."""
+    """A benchmark: its name, what it measures, and how its figures are compared."""
 
     name: str
     title: str
     measure: Callable[[Settings], Measured]
-    """One round."""
+    """Run one round."""
     compare: tuple[str, ...] = ()
-    """Figures for which ratios are shown..."""
+    """Show ratios of these figures..."""
     against: tuple[str, ...] = ()
-    """... of ours to those of these systems."""
+    """... between replidict and these systems."""
     repeated: bool = True
-    """Whether `--runs` applies; not where one round has repetitions enough."""
+    """Whether `--runs` applies. It does not if one round repeats its measurement often enough."""
     by_default: bool = True

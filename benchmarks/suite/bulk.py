@@ -1,4 +1,4 @@
-"""`update()` in large pieces: how fast many small entries get in."""
+"""Measures how fast large calls of `update()` load many small entries."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.suite.benchmark import Benchmark
 def measure(settings: Settings) -> Measured:
     keys = settings.pick(200_000, 5_000)
     for system in settings.with_peers("etcd", "stock"):
-        # etcd and stock take about ten times as long per entry: fewer of them tell as much.
+        # etcd and stock take about ten times as long for an entry, so they get fewer entries.
         count = keys if system == "replidict" else keys // 5
         for piece in settings.pick((1_000, 10_000), (1_000,)):
             for threads in settings.pick((1, 4), (1,)):

@@ -1,4 +1,4 @@
-"""A follower 100,000 log entries behind catches up from the leader's log, while writes go on."""
+"""A follower that lacks 100,000 log entries gets them from the leader's log, while writes go on."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ def measure(settings: Settings) -> Measured:
 
     def fall_behind(clients: list[Child]) -> None:
         nonlocal behind
-        # From both nodes that are left: each has only so many commands under way at a time.
+        # Write on both remaining nodes, because each has only a limited number of commands in flight.
         jobs = [
             client.submit("advance", entries=entries, threads=16, seconds=settings.pick(100.0, 3.0))
             for client in clients
         ]
         behind = max(job.result(PATIENCE) for job in jobs)
 
-    # The log is kept longer than by default, or the follower would get a snapshot (see `snapshot`); and writes are
-    # not gathered, or getting so many log entries together would take minutes.
+    # Keep more of the log than by default, or the follower would get a snapshot (see `snapshot`). Don't combine writes
+    # into batches, or it would take minutes to write so many log entries.
     options = {"log_retain": 2 * entries, "max_command_bytes": 1}
     with settings.cluster(options=options) as cluster:
         figures, load = come_back(cluster, fall_behind, threads=4, seconds=settings.pick(8.0, 0.5))

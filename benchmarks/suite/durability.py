@@ -1,4 +1,4 @@
-"""What syncing to disk costs: `Options(durability="process")` beside the default `"fsync"`."""
+"""What syncing to disk costs: `Options(durability="process")` compared with the default `"fsync"`."""
 
 from __future__ import annotations
 

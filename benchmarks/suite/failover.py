@@ -1,5 +1,5 @@
-"""The leader is killed with SIGKILL: how long until a write by way of a survivor is acknowledged. It is stopped for a
-while: that must make no difference to who leads."""
+"""Measures how long writes fail after the leader was killed, and whether a short pause of the leader causes an
+election."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ PATIENCE = 30.0
 
 
 def one_kill(cluster: Cluster) -> float:
-    """Seconds from the kill to the acknowledgement; the killed node is back and level afterwards."""
+    """Kill the leader, and measure the seconds until a survivor has acknowledged a write. Then restart the killed node,
+    and wait until it has caught up."""
     leader = cluster.leader()
     survivor = cluster.followers()[0]
-    time.sleep(random.uniform(0.3, 0.5))  # anywhere between two heartbeats
+    time.sleep(random.uniform(0.3, 0.5))  # so that the kill comes at a random time between two heartbeats
     since = perf_counter()
     leader.kill()
     found = float(survivor.client.call("first_write", since=since, patience=PATIENCE))
@@ -34,7 +35,7 @@ def one_kill(cluster: Cluster) -> float:
 
 
 def level(cluster: Cluster, back: Member, survivor: Member) -> bool:
-    """Whether the node takes part again, so that the next kill finds a whole cluster."""
+    """Whether the restarted node has caught up, so that the next kill happens in a complete cluster."""
     try:
         if cluster.system != "stock":
             back.client.call("barrier")
@@ -46,7 +47,7 @@ def level(cluster: Cluster, back: Member, survivor: Member) -> bool:
 
 
 def one_pause(cluster: Cluster) -> bool:
-    """Stop the leader's process for half of an election timeout; whether there was an election."""
+    """Pause the leader's process for half an election timeout. Returns whether there was an election."""
     leader = cluster.leader()
     term = leader.client.call("status")["term"]
     time.sleep(random.uniform(0.3, 0.5))
@@ -54,7 +55,7 @@ def one_pause(cluster: Cluster) -> bool:
     time.sleep(Options().election_timeout / 2)
     leader.signal(signal.SIGCONT)
     survivor = next(member for member in cluster.members if member is not leader)
-    survivor.client.call("writes", threads=1, seconds=0.05)  # whoever leads now is known to have a majority
+    survivor.client.call("writes", threads=1, seconds=0.05)  # wait until the current leader has committed something
     return bool(survivor.client.call("status")["term"] != term)
 
 

@@ -1,4 +1,4 @@
-"""Writes on five nodes; not in the default set, as five processes share few cores."""
+"""Writes on five nodes. This only runs if it is named, because five processes have to share few cores."""
 
 from __future__ import annotations
 

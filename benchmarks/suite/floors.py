@@ -1,4 +1,4 @@
-"""The floor: what the machine itself needs for the steps of a durable, replicated write."""
+"""What the machine itself needs for each step of a durable, replicated write."""
 
 from __future__ import annotations
 

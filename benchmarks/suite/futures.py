@@ -1,4 +1,4 @@
-"""Writes from one thread that waits for none of them: futures."""
+"""Writes by futures, from one thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Two pure-Python busy loops in the leader's process: does it stay leader, and what do writes take meanwhile?"""
+"""Writes while two pure-Python busy loops run in the leader's process: how long they take, and whether it stays the
+leader."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ def measure(settings: Settings) -> Measured:
             follower = cluster.followers()[0]
             places = {"leader": leader.client, "follower": follower.client}
             for hogs in (0, HOGS):
-                # With the hogs, one half at each place: the leader's own clients, and those of a quiet process.
+                # With busy loops, half of the time is for writes in the busy process, and half for writes in that of a
+                # follower.
                 span = seconds / 2 if hogs else settings.pick(4.0, 0.3)
                 before = leader.client.call("status")
                 leader.client.call("hog", threads=hogs)

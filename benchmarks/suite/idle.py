@@ -1,4 +1,4 @@
-"""What a cluster costs that does nothing: CPU of each node."""
+"""The CPU time that the nodes of an idle cluster use."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def measure(settings: Settings) -> Measured:
         return
     seconds = settings.pick(30.0, 1.0)
     with ExitStack() as stack:
-        # All at once: a process's CPU time is its own, and idle ones leave each other alone.
+        # Measure all clusters at the same time: they are idle, so they don't disturb each other.
         systems = settings.with_peers("etcd", "stock")
         clusters = [stack.enter_context(settings.cluster(system)) for system in systems]
         time.sleep(settings.pick(3.0, 0.3))

@@ -1,4 +1,4 @@
-"""A fourth node joins three that hold many keys, while writes go on: what they feel of it, and when it is a voter."""
+"""A fourth node joins a cluster with many keys: how long until it is a voter, and how much that slows writes down."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ THREADS = 4
 
 
 def voter_after(cluster: Cluster, root: Path, asked: str) -> float:
-    """Seconds from the start of a process that joins until it is a voter, as it says itself."""
+    """Start a process that joins the cluster. Returns the seconds until it reports that it is a voter."""
     (address,) = free_addresses(1)
     member = Embedded("replidict", {"path": str(root / "new"), "address": address, "join": asked})
     cluster.members.append(member)
@@ -36,7 +36,7 @@ def measure(settings: Settings) -> Measured:
     with settings.cluster() as cluster, TemporaryDirectory(dir=settings.directory) as root:
         leader = cluster.leader().client
         leader.call("load", keys=keys, piece=1_000, value_bytes=100)
-        leader.call("writes", threads=THREADS, seconds=settings.pick(3.0, 0.2), keys=keys)  # caches warm up
+        leader.call("writes", threads=THREADS, seconds=settings.pick(3.0, 0.2), keys=keys)  # warm up
         before = leader.call("writes", threads=THREADS, seconds=seconds, keys=keys)
         load = leader.submit("writes", threads=THREADS, seconds=seconds, keys=keys)
         took = voter_after(cluster, Path(root), leader.call("status")["address"])

@@ -1,4 +1,5 @@
-"""A million keys: what they cost in time and memory, beside a thousand, and a minute with a snapshot in it."""
+"""A million keys: the time and memory they take, compared with a thousand keys, and what a snapshot costs the
+writes."""
 
 from __future__ import annotations
 
@@ -25,7 +26,8 @@ def writes(settings: Settings, leader: Child, keys: int) -> Measured:
 
 
 def minute(settings: Settings, cluster: Cluster, keys: int) -> Measured:
-    """Writes go on while a follower dies, stays away until its log position is gone, and gets a snapshot."""
+    """Measure writes while a follower is killed, stays away until the log no longer has the entries that it lacks, and
+    gets a snapshot."""
     seconds, absence = settings.pick(60.0, 1.5), settings.pick(25.0, 0.2)
     leader, follower = cluster.leader().client, cluster.followers()[0]
     load = leader.submit("writes", threads=4, seconds=seconds, keys=keys)

@@ -1,4 +1,4 @@
-"""Locks: from a release to the next holder on another node, and a hundred that wait for one lock."""
+"""How long a lock takes from its release to the next holder: on another node, and with a hundred waiters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HAND_OVER = "release to the next holder on another node"
 
 
 def between(holders: Iterable[list[tuple[float, float]]]) -> list[float]:
-    """Seconds from each release to when the next one, in another process, had the lock."""
+    """Return the seconds from each release until another process had acquired the lock."""
     turns = sorted((had, released, number) for number, holder in enumerate(holders) for had, released in holder)
     return [then[0] - turn[1] for turn, then in pairwise(turns) if turn[2] != then[2]]
 

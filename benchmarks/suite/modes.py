@@ -1,4 +1,4 @@
-"""What protection on the wire costs: `secret=` and `tls=` beside neither."""
+"""What `secret=` and `tls=` cost, compared with unprotected connections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ PLAIN = "replidict, plain"
 
 
 def certificate(directory: Path) -> list[str]:
-    """Paths of a certificate for the loopback address, its key, and its authority; as `TLS` wants them."""
+    """Create a certificate for the loopback address. Returns the paths of the certificate, its key, and the certificate
+    of its authority."""
     import trustme
 
     authority = trustme.CA()

@@ -1,4 +1,4 @@
-"""Reads of a short string: local and linearizable, on the leader and on a follower, and with the leader's lease."""
+"""Reads of a short string: local and linearizable, on the leader and on a follower, and with `lease_reads=True`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LEASE = "replidict, lease_reads=True"
 
 
 def of(settings: Settings, cluster: Cluster, name: str, kinds: list[tuple[str, int]]) -> Measured:
-    """The kinds of read, with so many threads, at each place."""
+    """Measure each kind of read, with its number of threads, on the leader and on a follower."""
     seconds = settings.pick(0.7, 0.15)
     for place in ("leader",) if name in (LEASE, "raft") else ("leader", "follower"):
         client = cluster.at(place)

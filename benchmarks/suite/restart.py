@@ -1,4 +1,4 @@
-"""A node starts again: how long until it answers the first local read, by the number of keys."""
+"""How long a restarted node takes to answer the first local read, by the number of keys."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def measure(settings: Settings) -> Measured:
     for keys in settings.pick((10_000, 100_000, 1_000_000), (2_000,)):
         for system in settings.with_peers("etcd"):
             if system == "etcd" and keys > 100_000:
-                continue  # loading etcd takes longer than all the rest here
+                continue  # loading etcd would take longer than the rest of this benchmark
             with settings.cluster(system, 1) as cluster:
                 member = cluster.members[0]
                 member.client.call("load", keys=keys, piece=1_000)

@@ -1,5 +1,5 @@
-"""A process that is attached to a node, beside the one that runs it; and how long processes wait when the process of
-their node is killed."""
+"""Compares a process that is attached to a node with the process that runs it, and measures how long processes wait
+when their node's process is killed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PATIENCE = 30.0
 
 @contextmanager
 def beside(member: Member) -> Iterator[Child]:
-    """A process attached to the node of a member."""
+    """Start a process that is attached to the member's node."""
     assert isinstance(member, Embedded)
     child = member.beside(share=True)
     try:
@@ -36,19 +36,19 @@ def beside(member: Member) -> Iterator[Child]:
 
 
 def in_turn(rounds: int, clients: dict[str, Child], measured: Callable[[Child], dict[str, float]]) -> Iterator[Row]:
-    """The same for each client, one after the other, several times: what else the machine does meets all of them."""
+    """Measure the clients by turns, several times, so that other load on the machine affects all of them."""
     for _ in range(rounds):
         for name, client in clients.items():
             yield Row(name, {}, measured(client))
 
 
 def reads(client: Child) -> dict[str, float]:
-    """A local read, in a plain loop."""
+    """Measure local reads in a plain loop."""
     return {"read us": float(client.call("mean_get"))}
 
 
 def used(settings: Settings, cluster: Cluster) -> Measured:
-    """Reads and writes in the process that runs the node, and in one attached to it."""
+    """Measure reads and writes in the process that runs the node, and in one that is attached to it."""
     rounds, seconds = settings.pick(5, 1), settings.pick(0.5, 0.1)
     cluster.at("leader").call("fill")
     for place in ("leader", "follower"):
@@ -73,7 +73,8 @@ def used(settings: Settings, cluster: Cluster) -> Measured:
 
 
 def kills(settings: Settings, count: int) -> Measured:
-    """Two processes that share a dict; the process of its node is killed, again and again."""
+    """Two processes share a dict. Kill the process of their node `count` times, and measure how long it takes until
+    both can write again."""
     times: list[float] = []
     with settings.cluster(count=1, share=True) as cluster:
         (member,) = cluster.members

@@ -1,4 +1,4 @@
-"""A follower too far behind for the log gets a snapshot, by the number of keys, while writes go on."""
+"""A follower that is too far behind for the log gets a snapshot while writes go on, by the number of keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Transactions of two keys beside writes of one: alone, on hot keys, on many; increments of one number."""
+"""Transactions of two keys, compared with writes of one key, with few and with many conflicts; and increments of one
+number."""
 
 from __future__ import annotations
 
@@ -8,7 +9,7 @@ from benchmarks.suite.benchmark import Benchmark
 
 ALL, OWN = "all of them", "its own part"
 CASES = ((1, ((1000, ALL),)), (64, ((8, ALL), (1000, ALL), (1000, OWN), (100_000, ALL))))
-"""Threads; and how many keys there are, and which of them a thread uses, in one case and the next."""
+"""For each number of threads: how many keys there are, and which of them a thread uses."""
 
 
 def measure(settings: Settings) -> Measured:

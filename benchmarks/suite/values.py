@@ -16,7 +16,7 @@ def measure(settings: Settings) -> Measured:
             client = cluster.at("leader")
             for name, size in SIZES.items():
                 for threads in settings.pick((1, 16), (1,)):
-                    # Few keys: megabytes should load the log and the network, not fill the memory.
+                    # Use few keys, so that large values don't fill the memory.
                     found = client.call("writes", threads=threads, seconds=seconds, value_bytes=size, keys=32)
                     figures = {**latency(found), "payload MiB/s": found["per s"] * size / 1024**2}
                     yield Row(system, {"value": name, "threads": threads}, figures)

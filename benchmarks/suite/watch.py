@@ -1,5 +1,5 @@
-"""Watching: how soon a follower tells what the leader writes, what watchers cost a write, how fast one reads, and what
-one that never reads costs its node in memory."""
+"""Measures how soon a follower reports the leader's writes, what watchers cost a write, how fast a watcher reads, and
+how much memory a watcher takes that never reads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def measure(settings: Settings) -> Measured:
 
 
 def memory(settings: Settings, watchers: int) -> Measured:
-    """Of a follower, with so many watchers that never read, while the leader writes the same keys again and again."""
+    """Measure the memory of a follower that has `watchers` watchers that never read, while the leader keeps writing the
+    same keys."""
     with settings.cluster() as cluster:
         leader, follower = cluster.at("leader"), cluster.at("follower")
         leader.call("load", keys=KEYS, piece=100, value_bytes=1000)

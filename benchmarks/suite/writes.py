@@ -1,4 +1,5 @@
-"""Latency and throughput of single writes, by threads: one node, and three from the leader and from a follower."""
+"""Latency and throughput of single writes by number of threads: on one node, and on the leader and a follower of
+three."""
 
 from __future__ import annotations
 
@@ -16,11 +17,12 @@ FLOOR = "replicated, nothing else"
 
 
 def by_threads(settings: Settings, cluster: Cluster, name: str, nodes: int) -> Measured:
-    """Each number of threads, at each place; of hashicorp/raft a follower takes no writes."""
+    """Measure writes with each number of threads, on the leader and on a follower. Followers of hashicorp/raft take no
+    writes."""
     seconds = settings.pick(1.0, 0.2)
     for place in ("leader", "follower") if nodes > 1 and name != "raft" else ("leader",):
         client = cluster.at(place)
-        client.call("writes", threads=1, seconds=seconds / 4)  # connections, caches and branches warm up
+        client.call("writes", threads=1, seconds=seconds / 4)  # warm up
         for threads in settings.pick((1, 4, 16, 64), (1, 16)):
             before = cluster.cpu_seconds()
             found = client.call("writes", threads=threads, seconds=seconds)
@@ -33,7 +35,7 @@ def by_threads(settings: Settings, cluster: Cluster, name: str, nodes: int) -> M
 
 def measure(settings: Settings) -> Measured:
     commit = floor.sqlite_commit(settings.directory, settings.pick(1.0, 0.2))
-    del commit["per s"]  # of one row at a time: no measure for writes that go many at once
+    del commit["per s"]  # it commits one row at a time, so its rate can't be compared with that of batches
     yield Row("SQLite commit", {"nodes": ANY, "at": ANY, "threads": 1}, commit)
     least = replicated(settings.directory, settings.pick(1.0, 0.2), disk=True)
     yield Row(FLOOR, {"nodes": 3, "at": "leader", "threads": 1}, least)
