@@ -88,14 +88,19 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             failureThreshold: 1800
-          livenessProbe:
-            httpGet: {path: /healthz, port: http}
+          livenessProbe: # not /healthz: a node with too many connections answers every request with 503
+            tcpSocket: {port: http}
             timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: http}
+            # A restarted pod has a new address, but DNS caches keep the old one for up to 30 s. If the next pod stopped
+            # before the other nodes have found this one, there could be no majority.
+            initialDelaySeconds: 35
             periodSeconds: 5
             timeoutSeconds: 5
+          lifecycle: # the service still sends connections for a moment when a pod is to stop
+            preStop: {exec: {command: [sleep, "5"]}}
           resources:
             requests: {cpu: 500m, memory: 256Mi} # the whole dict is in memory
           securityContext:

@@ -9,12 +9,12 @@ cd "$1"
 shift
 key="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
-if [ ! -f ca.pem ]; then
+if [ ! -s ca.pem ]; then
     openssl req -x509 $key -days 3650 -subj "/CN=the authority of a replidict cluster" \
         -addext "keyUsage=critical,keyCertSign,cRLSign" -keyout ca.key -out ca.pem
 fi
 for name; do
-    if [ ! -f "$name.pem" ]; then
+    if [ ! -s "$name.pem" ]; then
         openssl req -new $key -subj "/CN=$name" -keyout "$name.key" -out "$name.request"
         printf '%s\n' "subjectAltName=DNS:$name" "extendedKeyUsage=serverAuth,clientAuth" "keyUsage=digitalSignature" \
             "basicConstraints=CA:FALSE" "subjectKeyIdentifier=hash" "authorityKeyIdentifier=keyid" > "$name.extensions"
@@ -23,4 +23,4 @@ for name; do
         rm "$name.request" "$name.extensions"
     fi
 done
-[ -f token ] || openssl rand -hex 32 > token
+[ -s token ] || openssl rand -hex 32 > token

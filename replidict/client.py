@@ -2,49 +2,29 @@
 
 from __future__ import annotations
 
-import inspect
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, NoReturn, Self, TypeVar
 
 from replidict import errors
-from replidict.errors import (
-    ClosedError,
-    NotCommitted,
-    OutcomeUnknown,
-    ReadTimeout,
-    ReplidictError,
-    SecurityError,
-    raise_copy,
-)
+from replidict.errors import ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, SecurityError
 from replidict.logging_thread import Logger
 from replidict.options import MiB, Options
 from replidict.protocol import client_messages as msg
-from replidict.protocol.client_messages import (
-    Answer,
-    EncodedEvent,
-    EventsAnswer,
-    FailedAnswer,
-    GetMembersRequest,
-    JoinedAnswer,
-    JoinRequest,
-    MembersAnswer,
-    PartialAnswer,
-    Request,
-    WatchRequest,
-)
 from replidict.protocol.peer_messages import encode
 from replidict.security import Security, is_loopback, is_same, split_address
 from replidict.storage import schema
 from replidict.storage.directory import Beginning
-from replidict.threads import clock
+from replidict.threads import CallInThread, clock
 from replidict.transport.framing import WireError, frame
-from replidict.transport.handshake import OPENED, NodeIdentity, WireSession
-from replidict.transport.sockets import Lookup, Target, connected, numeric, reason
+from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession
+from replidict.transport.sockets import Target, connected, look_up, numeric, reason
 from replidict.version import THIS
 
 # -- connection -------------------------------------------------------------------------------------------------------
@@ -68,15 +48,14 @@ MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_fram
 
 Said = TypeVar("Said")
 
-_KINDS: dict[str, type[Exception]] = {
-    **{name: kind for name, kind in vars(errors).items() if inspect.isclass(kind) and issubclass(kind, ReplidictError)},
-    "ValueError": ValueError,
+_KINDS: dict[str, type[Exception]] = {"ValueError": ValueError} | {
+    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
 }
 _CREDENTIALS = ("secret", "mode", "certificate", "name", "tls")
 
 
 class UnreachableError(ReplidictError):
-    """The node can't be reached, or the connection is lost, so the request was not sent."""
+    """The node can't be reached, or the connection was lost before the node answered."""
 
 
 class Client:
@@ -100,12 +79,14 @@ class Client:
             raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
         self.cluster_id = ""
         """The id of the node's cluster."""
+        self.level = 0
+        """The node's feature level."""
         self.wrote = False
         """Whether this client may have sent a `WriteRequest`. It is set just before the first byte is sent."""
         self._security = security
         self._closed: ReplidictError | None = None
         self._ids = 0
-        self._heard: deque[Answer] = deque()
+        self._heard: deque[msg.Answer] = deque()
         deadline = clock() + timeout
         failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
         targets = _targets(address, host, port, deadline)
@@ -121,68 +102,58 @@ class Client:
         raise failed
 
     def _connect(self, target: Target, deadline: float) -> None:
-        try:
-            self._socket = socket.socket(target[0], socket.SOCK_STREAM)
-        except OSError as error:
-            raise UnreachableError(f"no connection to {self.address}: {reason(error)}") from error
-        try:
-            self._socket.settimeout(_left(deadline))
-            self._socket.connect(target[1])
-            connected(self._socket)  # raises if this socket is connected to itself
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._session = WireSession(
-                NodeIdentity("", "", ""),
-                self._security,
-                b"",
-                called=self.address,
-                max_frame_bytes=MAX_FRAME_BYTES,
-                may_call=_nobody,
-                admit=_nobody,
-            )
-            self._session.start()
-            self._flush(deadline)
-            opened = False
-            while not opened:
-                opened = self._receive(deadline)
+        with ExitStack() as if_it_fails:
+            try:
+                self._socket = if_it_fails.enter_context(socket.socket(target[0], socket.SOCK_STREAM))
+                self._socket.settimeout(_left(deadline))
+                self._socket.connect(target[1])
+                connected(self._socket)  # raises if this socket is connected to itself
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                self._session = WireSession(
+                    NodeIdentity("", "", ""),
+                    self._security,
+                    b"",
+                    called=self.address,
+                    max_frame_bytes=MAX_FRAME_BYTES,
+                )
+                self._session.start()
                 self._flush(deadline)
-            assert self._session.peer is not None
-            self.cluster_id = self._session.peer.cluster_id
-        except WireError as error:
-            self._socket.close()
-            said = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-            raise (SecurityError if error.code in _CREDENTIALS else ReplidictError)(said) from error
-        except OSError as error:
-            self._socket.close()
-            late = isinstance(error, TimeoutError)
-            why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
-            raise UnreachableError(
-                f"no connection to {self.address}: {why}: check the address, and that a node is running there"
-            ) from error
-        except BaseException:
-            self._socket.close()
-            raise
+                while self._session.state is not SessionState.OPEN:
+                    self._receive(deadline)
+                    self._flush(deadline)
+            except WireError as error:
+                said = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
+                raise (SecurityError if error.code in _CREDENTIALS else ReplidictError)(said) from error
+            except OSError as error:
+                late = isinstance(error, TimeoutError)
+                why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
+                raise UnreachableError(
+                    f"no connection to {self.address}: {why}: check the address, and that a node is running there"
+                ) from error
+            if_it_fails.pop_all()
+        assert self._session.peer is not None
+        self.cluster_id, self.level = self._session.peer.cluster_id, self._session.peer.level
 
     def request(
-        self, make: Callable[[int, float], Request], answer: type[Said], *, timeout: float | None = None
+        self, make: Callable[[int, float], msg.Request], answer: type[Said], *, timeout: float | None = None
     ) -> Said:
         """Send a request, and return the answer, which must be of the type `answer`. Raises the error that the node
         reports."""
         request = self._send(make, timeout)
         said = self._next(request, clock() + request.timeout + GRACE)
-        if not isinstance(said, answer):
-            self._give_up(request, f"it answered with a {type(said).__name__}", OutcomeUnknown)
+        assert isinstance(said, answer)
         return said
 
-    def stream(self, make: Callable[[int, float], Request], *, timeout: float | None = None) -> Iterator[PartialAnswer]:
-        """Send a request that has several answers, and yield them. Closing the generator early closes the client.
+    def stream(self, make: Callable[[int, float], msg.Request], answer: type[Said]) -> Iterator[Said]:
+        """Send a request that has several answers, all of the type `answer`, and yield them. Closing the generator
+        early closes the client.
 
-        The node must begin to answer within `timeout` seconds.
+        The node must begin to answer within the client's timeout.
         """
-        request = self._send(make, timeout)
+        request = self._send(make, None)
         try:
             while not isinstance(said := self._next(request, float("inf")), msg.DoneAnswer):
-                if not isinstance(said, PartialAnswer):
-                    self._give_up(request, f"it answered with a {type(said).__name__}", OutcomeUnknown)
+                assert isinstance(said, answer)
                 yield said
         except GeneratorExit:
             self.close()
@@ -207,13 +178,13 @@ class Client:
             self._closed = reason
             self._socket.close()
 
-    def _send(self, make: Callable[[int, float], Request], timeout: float | None) -> Request:
+    def _send(self, make: Callable[[int, float], msg.Request], timeout: float | None) -> msg.Request:
         if self._closed is not None:
-            raise_copy(self._closed)
+            errors.raise_copy(self._closed)
         self._ids += 1
         request = make(self._ids, min(max(self.timeout if timeout is None else timeout, 0.0), msg.TIMEOUT_MAX))
-        assert self._session.peer is not None
-        if request.since > self._session.peer.level:
+        if request.since > self.level:
+            assert self._session.peer is not None
             raise ReplidictError(
                 f"{self.address} runs replidict {self._session.peer.release.version}, which can't do this, so nothing "
                 "was done: upgrade it, or ask a node with a newer release"
@@ -231,7 +202,7 @@ class Client:
             raise
         return request
 
-    def _look(self, request: Request) -> None:
+    def _look(self, request: msg.Request) -> None:
         """Raise an error if the node has closed the connection, for instance because it has stopped or this client was
         idle. If the node has sent a reason, the error contains it."""
         try:
@@ -245,7 +216,7 @@ class Client:
         if self._heard:
             self._next(request, 0.0)
 
-    def _next(self, request: Request, deadline: float) -> Answer:
+    def _next(self, request: msg.Request, deadline: float) -> msg.Answer:
         """Return the next answer to a request, or raise the error that it reports."""
         silent_at = clock() + SILENCE
         while not self._heard:
@@ -258,20 +229,19 @@ class Client:
                 if not self._heard:
                     self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
         said = self._heard.popleft()
-        if isinstance(said, FailedAnswer):
+        if isinstance(said, msg.FailedAnswer):
             if not said.id:  # the node is disconnecting this client, and has not accepted the request
                 self._give_up(request, said.text, NotCommitted)
             raise _KINDS.get(said.error, ReplidictError)(said.text, *said.numbers)
-        if said.id != request.id:
-            self._give_up(request, "its answer does not match the request", OutcomeUnknown)
+        assert said.id == request.id
         return said
 
     def _give_up(
         self,
-        request: Request,
+        request: msg.Request,
         why: str,
         of_writes: type[NotCommitted | OutcomeUnknown],
-        of_reads: type[ReplidictError] = ReplidictError,
+        of_reads: type[ReplidictError] = UnreachableError,
     ) -> NoReturn:
         """Close the connection because a request was not answered, and raise an error: `of_writes` if the request was a
         write, otherwise `of_reads`."""
@@ -283,8 +253,8 @@ class Client:
 
     # -- the socket ---------------------------------------------------------------------------------------------------
 
-    def _receive(self, deadline: float | None) -> bool:
-        """Read from the socket once. Returns whether the data that arrived completed the handshake.
+    def _receive(self, deadline: float | None) -> None:
+        """Read from the socket once.
 
         Waits until `deadline`, or not at all if that is None. Raises `OSError` if nothing has arrived by then or the
         connection is lost, or `WireError` if the node sent an error or something invalid.
@@ -293,29 +263,19 @@ class Client:
         data = self._socket.recv(READ_BYTES)
         if not data:
             raise ConnectionResetError("the other side closed it")
-        opened = False
         try:
             for event in self._session.receive(data):
-                if event is OPENED:
-                    opened = True
-                else:
+                if event is not OPENED:
                     self._heard.append(event)  # type: ignore[arg-type]  # a client only gets answers
         except WireError:
             self._flush(clock() + GRACE)  # the session may have queued an error message for the node
             raise
-        return opened
 
     def _flush(self, deadline: float) -> None:
         """Send what the session has queued, such as parts of the handshake."""
-        out = b"".join(self._session.encrypt(framed) for framed in self._session.take_output())
-        out += self._session.encrypt(b"")
-        if out:
+        if out := b"".join(map(self._session.encrypt, [*self._session.take_output(), b""])):
             self._socket.settimeout(_left(deadline))
             self._socket.sendall(out)
-
-
-def _nobody(*said: str) -> None:
-    """Stands in for the callbacks that only a node needs."""
 
 
 def _left(deadline: float) -> float:
@@ -327,15 +287,16 @@ def _left(deadline: float) -> float:
 
 
 def _targets(address: str, host: str, port: int, deadline: float) -> list[Target]:
-    targets = numeric(host, port)
-    if not targets:
-        lookup = Lookup(host, port)
-        if not lookup.done.wait(max(deadline - clock(), 0.0)):
-            raise UnreachableError(f"no connection to {address}: the name {host!r} could not be looked up in time")
-        if lookup.problem:
-            raise UnreachableError(f"no connection to {address}: {lookup.problem}")
-        targets = lookup.targets
-    return targets
+    try:
+        return numeric(host, port) or CallInThread(partial(look_up, host, port), "replidict-lookup").result(
+            max(deadline - clock(), 0.0)
+        )
+    except TimeoutError:
+        raise UnreachableError(
+            f"no connection to {address}: the name {host!r} could not be looked up in time"
+        ) from None
+    except ReplidictError as error:
+        raise UnreachableError(f"no connection to {address}: {error}") from error
 
 
 # -- watch failover ---------------------------------------------------------------------------------------------------
@@ -351,7 +312,7 @@ class Seen(NamedTuple):
     """The changes that one command made. If `events` is empty, this only says that the watch has reached `revision`."""
 
     revision: int
-    events: list[EncodedEvent]
+    events: list[msg.EncodedEvent]
 
 
 def follow(
@@ -369,19 +330,18 @@ def follow(
     lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
     is called with the reason and the new address.
 
-    Raises `HistoryLost` if the node no longer has the next changes, or `UnreachableError` if no member can be reached.
-    If the first call to `connect` fails, its error is raised.
+    Raises `HistoryLost` if the node no longer has the next changes, `UnreachableError` if no member can be reached, or
+    `SecurityError` if none can and one has refused the credentials. If the first call to `connect` fails, its error is
+    raised.
     """
     client = connect()
-    node, timeout = client.address, client.timeout
     members: list[str] = []
     while True:
         with client:
             try:
-                members = _others(client, node, members)
-                some: list[EncodedEvent] = []
-                for part in client.stream(lambda i, t: WatchRequest(i, t, key, prefix, after)):  # noqa: B023
-                    assert isinstance(part, EventsAnswer)
+                members = _others(client, members)
+                some: list[msg.EncodedEvent] = []
+                for part in client.stream(lambda i, t: msg.WatchRequest(i, t, key, prefix, after), msg.EventsAnswer):  # noqa: B023
                     some += part.events
                     if part.last:
                         after = part.revision
@@ -391,31 +351,34 @@ def follow(
                 if not client.lost:
                     raise
                 why = error
-        client, node = _next(connect, [*members, node], timeout, why)
-        moved(str(why), node)
+        client = _next(connect, [*members, client.address], client.timeout, why)
+        moved(str(why), client.address)
 
 
-def _others(client: Client, node: str, known: list[str]) -> list[str]:
-    """Return the addresses of all members except `node`. If the node can't list them at the moment, return `known`."""
+def _others(client: Client, known: list[str]) -> list[str]:
+    """Return the addresses of all other members. If the node can't list them at the moment, return `known`."""
     try:
-        found = client.request(GetMembersRequest, MembersAnswer).members
+        found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
     except ReplidictError:
         if client.lost:
             raise
         return known
-    return [member.address for member in found if ":" in member.address and member.address != node]
+    return [member.address for member in found if ":" in member.address and member.address != client.address]
 
 
-def _next(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> tuple[Client, str]:
+def _next(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
     deadline = clock() + timeout
+    kind: type[ReplidictError] = UnreachableError
     while True:
         for node in nodes:
             try:
-                return connect(node), node
+                return connect(node)
+            except SecurityError as error:
+                kind, why = SecurityError, error
             except ReplidictError:
                 continue
         if clock() >= deadline:
-            raise UnreachableError(f"no member can be reached within {timeout:g} s, of {', '.join(nodes)}; {why}")
+            raise kind(f"no member can be reached within {timeout:g} s, of {', '.join(nodes)}; {why}")
         time.sleep(PAUSE)
 
 
@@ -458,8 +421,8 @@ class Joiner:
             try:
                 with Client(member, security=self.security, timeout=min(left, CALL_SECONDS)) as client:
                     said = client.request(
-                        lambda number, timeout: JoinRequest(number, timeout, address, node_id, self.voter, *THIS),
-                        JoinedAnswer,
+                        lambda number, timeout: msg.JoinRequest(number, timeout, address, node_id, self.voter, *THIS),
+                        msg.JoinedAnswer,
                         timeout=max(deadline - clock(), 0.0),
                     )
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
@@ -482,8 +445,11 @@ class Joiner:
                 ) from why
             time.sleep(RETRY_PAUSE)
 
-    def check_joined(self, path: Path, cluster_id: str, members: Iterable[str]) -> None:
+    def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> None:
         """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters.
+
+        `cluster_ids` has the id of the node's cluster. If the node has founded this cluster by a recovery, it also has
+        the ids of the old clusters: the node must start, because it tells their members to stop.
 
         Users start a node with the same `join=` every time, even when `member` is down or was removed. So it is not an
         error if `member` doesn't answer.
@@ -497,7 +463,7 @@ class Joiner:
         except ReplidictError as error:
             logger.info("%s: join= has no effect: %s holds a member already. %s", self.address, path, error)
             return
-        if found != cluster_id:
+        if found not in cluster_ids:
             raise ValueError(
                 f"{path} holds a node of a different cluster than {self.member}, with the members "
                 f"{', '.join(known)}. To join {self.member}, give this node an empty directory: what is in this one is "

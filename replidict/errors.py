@@ -61,7 +61,8 @@ class TransactionConflict(NotCommitted):
 class OutcomeUnknown(ReplidictError, TimeoutError):
     """The write was not confirmed in time. It may have been applied, may be applied later, or may never be applied.
 
-    Read the value before you write again.
+    Before you write again, read the value with `linearizable=True` from the same dict, before you close it. That read
+    waits until the write is applied or never will be.
     """
 
 

@@ -25,7 +25,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Protocol, TypeVar
 
 from replidict.errors import ReplidictError
@@ -44,11 +44,22 @@ _own: weakref.WeakSet[_Closable] = weakref.WeakSet()
 _no_fork = threading.RLock()  # reentrant, because a signal handler may fork while the interrupted thread holds it
 
 
-def open_closed_in_child(open_it: Callable[[], Opened]) -> Opened:
-    """Call `open_it`, and register its result to be closed in every forked child (rule 3)."""
-    with _no_fork:
-        opened = open_it()
-        _own.add(opened)
+def open_closed_in_child(open_it: Callable[[], Opened], *, wait: bool = True) -> Opened:
+    """Call `open_it`, and register its result to be closed in every forked child (rule 3). With `wait=False`, raises
+    `BlockingIOError` if another thread is just forking or calling this function."""
+    lock = _no_fork  # a child that a signal handler forks meanwhile has another one
+    if not lock.acquire(wait):
+        raise BlockingIOError("another thread is forking")
+    try:
+        return closed_in_child(open_it())
+    finally:
+        lock.release()
+
+
+def closed_in_child(opened: Opened) -> Opened:
+    """Register an object to be closed in every child that is forked from now on, and return it. Unlike
+    `open_closed_in_child`, this takes no lock, so a node's thread can use it."""
+    _own.add(opened)
     return opened
 
 
@@ -63,12 +74,42 @@ def in_forked_child(function: Callable[[], object]) -> None:
     _functions.append(function)
 
 
+_at_end: list[Callable[[], object]] = []
+_ending: dict[str, threading.Thread] = {}
+"""The thread that will call these functions. `setdefault` makes sure that there is only one."""
+in_forked_child(_at_end.clear)
+in_forked_child(_ending.clear)
+
+
 def at_end_of_child(function: Callable[[], object]) -> None:
-    """If this is a child process of `multiprocessing`, call a function when it ends. Such a process does not call the
-    functions that are registered with `atexit`."""
+    """If this is a child process of `multiprocessing`, call a function when its threads have ended. Such a process does
+    not call the functions that are registered with `atexit`. A function that was passed before is called only once."""
     multiprocessing: Any = sys.modules.get("multiprocessing.process")
-    if multiprocessing is not None and multiprocessing.parent_process() is not None:
-        importlib.import_module("multiprocessing.util").Finalize(None, function, exitpriority=0)
+    if multiprocessing is None or multiprocessing.parent_process() is None:
+        return
+    if function not in _at_end:
+        _at_end.append(function)
+    end = threading.Thread(target=_end_after_threads, name="end of this process", daemon=False)
+    if _ending.setdefault("", end) is end:
+        importlib.import_module("multiprocessing.util").Finalize(None, _begin_end, (end,), exitpriority=0)
+
+
+def _begin_end(end: threading.Thread) -> None:
+    if threading.main_thread().is_alive():
+        end.start()  # `multiprocessing` waits for it, as for all threads
+    else:
+        end.run()  # since Python 3.14, `multiprocessing` has already waited for the threads
+
+
+def _end_after_threads() -> None:
+    """Wait for the other threads of this process, except the main thread and daemon threads. Then call the functions
+    that were passed to `at_end_of_child`."""
+    kept = threading.main_thread(), threading.current_thread()
+    while left := [each for each in threading.enumerate() if not (each.daemon or each in kept)]:
+        left[0].join()
+    with ExitStack() as functions:  # calls the last one first, and goes on after an error, as `atexit` does
+        for function in _at_end:
+            functions.callback(function)
 
 
 def _forked() -> None:
@@ -78,7 +119,8 @@ def _forked() -> None:
     _pid = os.getpid()
     _no_fork = threading.RLock()
     for opened in list(_own):
-        opened.close()
+        with suppress(OSError):  # the program may have closed the descriptor already
+            opened.close()
     _own.clear()
     for function in _functions:
         function()

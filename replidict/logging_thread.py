@@ -29,8 +29,8 @@ from replidict.threads import OWN_THREADS, Latch, own_thread_name
 _PATIENCE = 1.0  # the maximum time that `join` waits, in seconds
 
 LINES_MAX = 10_000
-"""The maximum number of queued lines. Further lines are dropped, so that the queue can't use up all memory while a
-logging handler hangs."""
+"""The maximum number of queued lines. Further lines are dropped and counted, so that the queue can't use up all memory
+while a logging handler hangs."""
 
 
 class _Line(NamedTuple):
@@ -58,6 +58,8 @@ class Logger:
             code = frame.f_code
             record = self._logger.name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
             writer.lines.put(_Line(time.time(), threading.get_ident(), thread, record))
+        else:
+            writer.dropped += 1
 
     debug = partialmethod(log, logging.DEBUG)
     info = partialmethod(log, logging.INFO)
@@ -71,6 +73,7 @@ class LogWriter:
 
     def __init__(self) -> None:
         self.lines: SimpleQueue[_Line | None] = SimpleQueue()
+        self.dropped = 0
         # This is not an `OwnThread`, because it runs the program's logging handlers. They may wait for a node, and what
         # they log themselves must not be queued for this thread.
         self._thread = threading.Thread(target=self._run, name=f"{OWN_THREADS}log", daemon=True)
@@ -98,7 +101,13 @@ class LogWriter:
         leave_signals_to_others()
         try:
             while (line := self.lines.get()) is not None:
-                _write(line)
+                try:
+                    _write(line)
+                    if self.dropped and self.lines.qsize() <= 1:  # the last one may be the `None` of `finish`
+                        dropped, self.dropped = self.dropped, 0
+                        logger.warning("%d lines were dropped, because a logging handler took too long", dropped)
+                except BaseException:  # noqa: BLE001 -- an error in the program's handler must not end this thread
+                    sys.excepthook(*sys.exc_info())
                 del line  # otherwise this variable would keep the arguments alive until the next line arrives
         finally:
             self._over.set()
@@ -112,16 +121,12 @@ def _write(line: _Line) -> None:
     """Pass a queued line to the logger that it was meant for."""
     name, level, *_ = line.record
     logger = logging.getLogger(name)
-    try:
-        if not logger.isEnabledFor(level):
-            return
+    if logger.isEnabledFor(level):
         record = logger.makeRecord(*line.record)
         record.relativeCreated -= (record.created - line.created) * 1000
         record.created, record.msecs = line.created, float(int(line.created % 1 * 1000))
         record.thread, record.threadName = line.thread, line.thread_name
         logger.handle(record)
-    except BaseException:  # noqa: BLE001 -- an error in the program's filter or handler must not end this thread
-        sys.excepthook(*sys.exc_info())
 
 
 # -- log throttle -----------------------------------------------------------------------------------------------------
@@ -143,7 +148,6 @@ class LogThrottle:
         self._me = me
         # for each key and level: when its minute ends, how many lines were logged, and how many were left out
         self._said: dict[tuple[str, int], tuple[float, int, int]] = {}
-        self._next = float("inf")
 
     def log(self, key: str, now: float, text: str, level: int = logging.WARNING, most: int = 1) -> None:
         """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
@@ -154,7 +158,6 @@ class LogThrottle:
         if now >= until:
             self._report(known)
             until, lines, left_out = now + INTERVAL, 0, 0
-            self._next = min(self._next, until)
         if lines < most:
             self._said[known] = until, lines + 1, left_out
             logger.log(level, "%s: %s", self._me, text)
@@ -163,12 +166,9 @@ class LogThrottle:
 
     def tick(self, now: float) -> None:
         """Log how many lines were left out, for each key whose minute is over."""
-        if now < self._next:
-            return
         for known, (until, _, _) in list(self._said.items()):
             if now >= until:
                 self._report(known)
-        self._next = min((until for until, _, _ in self._said.values()), default=float("inf"))
 
     def _report(self, known: tuple[str, int]) -> None:
         _, _, left_out = self._said.pop(known, (0.0, 0, 0))

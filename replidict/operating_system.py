@@ -127,7 +127,7 @@ def sync(path: str | os.PathLike[str]) -> None:
 def descriptor_limit() -> int:
     """Return how many files and sockets this process may have open. Windows has no such limit."""
     limit = sys.maxsize
-    if sys.platform != "win32":
+    if sys.platform != "win32":  # after a `return`, mypy would still look for `resource` on Windows
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit
 

@@ -16,6 +16,10 @@ CLOCK_DRIFT = 0.1
 """Leases and `max_staleness` are safe as long as no node's clock runs faster than another's by more than this
 fraction."""
 
+FRAME_MAX = 2**31
+"""The largest message that members accept from each other, and a node and its attached processes, in bytes. It does not
+depend on `Options`, so that these can be changed on one node after the other."""
+
 MAY_BE_ZERO = ("snapshot_retain", "scrub_bytes_per_second")
 """The options that may be 0, which turns the feature off."""
 
@@ -110,8 +114,8 @@ class Options:
 
     @property
     def max_frame_bytes(self) -> int:
-        """The maximum size of a message between nodes, in bytes.
+        """The maximum size of a message that contains a write, in bytes.
 
-        The largest message is a compare-and-set, because it contains two values.
+        The largest write is a compare-and-set, because it contains two values.
         """
-        return 2 * self.max_value_bytes + self.max_key_bytes + self.max_command_bytes + MiB
+        return min(2 * self.max_value_bytes + self.max_key_bytes + self.max_command_bytes + MiB, FRAME_MAX)

@@ -33,6 +33,7 @@ import ssl
 import time
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, Protocol, TypeAlias
@@ -123,6 +124,8 @@ class Security:
     """Whether connections beyond loopback are forbidden, as they are in plain mode without `insecure=True`."""
     secret: bytes = field(default=b"", repr=False)
     tls: TLS | None = None
+    host: str = ""
+    """The host of the node's address."""
     server: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     certificate_ends: float | None = field(default=None, init=False)
@@ -131,6 +134,7 @@ class Security:
     _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
     _read: _Versions = field(default=None, init=False, repr=False)
     _seen: _Versions = field(default=None, init=False, repr=False)
+    _problem: str = field(default="", init=False, repr=False)
 
     def __post_init__(self) -> None:
         self.read_certificates()
@@ -139,21 +143,32 @@ class Security:
         """Read the certificate files, and use them for all new connections. If this raises `SecurityError`, the
         previous certificates stay in use."""
         if self.tls is not None:
-            self._read = _versions(self.tls)  # do this first: the files may be replaced while they are being read
+            versions = _versions(self.tls)  # do this first: the files may be replaced while they are being read
             server, client = _context(self.tls, True), _context(self.tls, False)
+            if self.server is not None:  # an open node can go on with its previous certificate
+                _check_as_peer(self.tls, self.host, server, client)
             self.certificate_ends = _end_of_certificate(self.tls.cert)
-            self.server, self.client = server, client
+            self.server, self.client, self._read = server, client, versions
 
     def read_if_replaced(self) -> bool:
-        """Call `read_certificates` if the files were replaced after they were last read. Returns whether it was called.
+        """Call `read_certificates` if the files are not the ones in use. Returns whether it was called.
 
-        New files are ignored until two calls in a row find the same ones, because someone may still be copying them.
+        New files are ignored until two calls in a row find the same ones, because someone may still be copying them. If
+        they can't be used, this raises an error once. Further calls try again: a certificate may become valid later.
         """
         found = None if self.tls is None else _versions(self.tls)
-        complete, self._seen = found == self._seen, found
-        if found is None or found == self._read or not complete:
+        if found != self._seen:
+            self._seen, self._problem = found, ""
             return False
-        self.read_certificates()
+        if found is None or found == self._read:
+            return False
+        try:
+            self.read_certificates()
+        except (SecurityError, OSError) as error:
+            if str(error) == self._problem:
+                return False
+            self._problem = str(error)
+            raise
         return True
 
     def warn_of_end(self, address: str, now: float) -> None:
@@ -209,7 +224,7 @@ def security_for(
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
     if tls is not None:
-        return Security("tls", tls=tls)
+        return Security("tls", tls=tls, host=places[0][1])
     if secret is not None:
         raw = secret.encode() if isinstance(secret, str) else secret
         if not isinstance(raw, bytes) or len(raw) < SECRET_MIN_BYTES:
@@ -392,6 +407,26 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
     return context
 
 
+def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    """Let a node with these contexts connect to itself in memory. Raises `SecurityError` if its peers would refuse its
+    certificate."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller = client.wrap_bio(to_client, to_server)
+    called = server.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for end in (caller, called, caller, called):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        named = certificate_is_for(called.getpeercert() or {}, host, tls.names)
+    except (ssl.SSLError, ValueError) as error:  # `ValueError`: a name in the certificate is not valid text
+        raise SecurityError(
+            f"TLS(cert={tls.cert!r}): the other nodes would refuse it: {error}: it must be valid now, for servers and "
+            f"clients, and signed by ca={tls.ca!r}"
+        ) from error
+    if not named:
+        raise SecurityError(f"TLS(cert={tls.cert!r}): it names neither {host} nor one of names={tls.names}")
+
+
 def _end_of_certificate(file: str | os.PathLike[str]) -> float | None:
     """Return the time at which the first certificate in a PEM file expires, in seconds since the epoch, or None if it
     can't be parsed.
@@ -401,27 +436,12 @@ def _end_of_certificate(file: str | os.PathLike[str]) -> float | None:
     with open(file, encoding="ascii", errors="ignore") as pem:
         encoded = re.search("BEGIN [A-Z0-9 ]*CERTIFICATE-----(.+?)-----END", pem.read(), re.DOTALL)
     try:
-        # RFC 5280, 4.1: the first part is the certificate without its signature. Its third sequence is the validity.
-        certificate = _parts(_parts(base64.b64decode(encoded[1] if encoded else ""))[0][1])[0][1]
-        validity = [part for tag, part in _parts(certificate) if tag == _SEQUENCE][2]
-        tag, end = _parts(validity)[1]
-        century = b"" if tag != _UTC_TIME else b"20" if end < b"50" else b"19"
-        return datetime.strptime(f"{(century + end).decode()}+0000", "%Y%m%d%H%M%SZ%z").timestamp()
-    except (ValueError, LookupError):
+        der = base64.b64decode(encoded[1] if encoded else "")
+        # RFC 5280, 4.1.2.5: the validity is a sequence (0x30) of two times. A time is a UTCTime (0x17), whose year has
+        # two digits, or a GeneralizedTime (0x18).
+        validity = re.search(rb"\x30.(?:\x17\x0d|\x18\x0f)\d+Z(?:\x17\x0d|\x18\x0f)(\d+)Z", der, re.DOTALL)
+        end = validity[1].decode() if validity else ""
+        century = "" if len(end) == 14 else "20" if end < "50" else "19"
+        return datetime.strptime(f"{century}{end}+0000", "%Y%m%d%H%M%S%z").timestamp()
+    except ValueError:
         return None
-
-
-_SEQUENCE, _UTC_TIME = 0x30, 0x17
-
-
-def _parts(der: bytes) -> list[tuple[int, bytes]]:
-    """Split DER data (X.690, 8.1) into its elements. Returns the tag and content of each."""
-    found, at = [], 0
-    while at < len(der):
-        tag, length, at = der[at], der[at + 1], at + 2
-        if length > 127:
-            start, at = at, at + length - 128
-            length = int.from_bytes(der[start:at], "big")
-        found.append((tag, der[at : at + length]))
-        at += length
-    return found

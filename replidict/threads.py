@@ -237,7 +237,7 @@ def _begins(thread: threading.Thread) -> bool:
 class OwnThread:
     """One thread of this package."""
 
-    def __init__(self, target: Callable[[], None], name: str) -> None:
+    def __init__(self, target: Callable[[], object], name: str) -> None:
         self._target = target
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
@@ -248,8 +248,6 @@ class OwnThread:
         caller may then try again."""
         taken: deque[threading.Thread] = deque()
         try:
-            if not self._to_start:
-                return
             taken.extend(map(call, [self._to_start.pop]))  # one call into C, which no signal can interrupt
             before = threading.stack_size()
             try:
@@ -261,7 +259,7 @@ class OwnThread:
             finally:
                 threading.stack_size(before)
         except IndexError:
-            return  # another thread has started it
+            return  # it has already been started
         except BaseException as error:  # including one raised by a signal handler
             if taken and (isinstance(error, RuntimeError) or not _begins(taken[0])):
                 self._to_start.extend(taken)
@@ -371,6 +369,22 @@ class Call(Generic[Returned]):
         raise error
 
 
+class CallInThread(Call[Returned]):
+    """A call that may block for a long time, in a thread of its own."""
+
+    def __init__(self, function: Callable[[], Returned], name: str) -> None:
+        super().__init__(function)
+        self._thread = OwnThread(self.run, name)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self.refuse(ReplidictError("this process can't start another thread"))
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the thread to end."""
+        self._thread.join(timeout)
+
+
 # -- thread pool ------------------------------------------------------------------------------------------------------
 #
 # A small pool of threads for work that may block. Threads start when there is work, and end when idle.
@@ -451,12 +465,14 @@ class Workers:
         return self._work.pop(key, None) is not None
 
     def _run(self, place: int) -> None:
-        while (work := self._next(place)) is not None:
-            work()
-            del work  # otherwise this variable would keep the job's objects alive until the next job
-        self._leave(place)
-        if self._work and not self._closed:  # check again, because `put` may have counted on this thread
-            self._start()
+        try:
+            while (work := self._next(place)) is not None:
+                work()
+                del work  # otherwise this variable would keep the job's objects alive until the next job
+        finally:  # also if a job raises SystemExit
+            self._leave(place)
+            if self._work and not self._closed:  # check again, because `put` may have counted on this thread
+                self._start()
 
     def _next(self, place: int) -> Callable[[], object] | None:
         while not self._closed:

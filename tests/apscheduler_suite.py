@@ -1,6 +1,5 @@
-"""APScheduler's own tests of job stores, on `ReplidictJobStore`. `test_contrib_apscheduler.py` copies this file to an
-empty directory and runs it there, with the tests of APScheduler as the package `tests`.
-"""
+"""Runs APScheduler's own tests of job stores on `ReplidictJobStore`. `test_contrib_apscheduler.py` copies this file to
+an empty directory and runs it there, with APScheduler's tests as the package `tests`."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from tests.test_jobstores import *  # type: ignore[import-untyped]  # noqa: F403
 
 for name, value in list(globals().items()):
     if name.startswith("test_") and not {"jobstore", "persistent_jobstore"} & set(inspect.signature(value).parameters):
-        del globals()[name]  # it is of another store
+        del globals()[name]  # a test of another job store
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,5 @@
-"""cachelib's own tests of caches, on `ReplidictCache`. `test_contrib_cachelib.py` copies this file to an empty
-directory and runs it there, with the tests of cachelib on the path.
-"""
+"""Runs cachelib's own tests of caches on `ReplidictCache`. `test_contrib_cachelib.py` copies this file to an empty
+directory and runs it there, with cachelib's tests on the path."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ def cache_factory(request: pytest.FixtureRequest, d: ReplicatedDict[str, Any]) -
 
 
 class TestReplidictCache(CommonTests, HasTests, ClearTests, SerializerTests, DeleteManyWithPrefixTests):  # type: ignore[misc]
-    """What all caches are held to, and what of the tests of `SimpleCache` is not about its insides."""
+    """The tests for all caches, and those of `SimpleCache` that don't depend on its internals."""
 
     test_add_on_expired_key_succeeds = Simple.test_add_on_expired_key_succeeds
     test_has_on_expired_key_returns_false = Simple.test_has_on_expired_key_returns_false

@@ -1,6 +1,6 @@
-"""Clusters for tests: several nodes in this process, on loopback ports that nobody uses.
+"""Clusters for tests: several nodes in this process, on free loopback ports.
 
-`REPLIDICT_TEST_MODE=secret` (or `tls`) has all clusters of a run protected so, but those that choose a mode themselves.
+`REPLIDICT_TEST_MODE=secret` (or `tls`) protects the connections of all clusters, unless a test chooses a mode itself.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Dict = ReplicatedDict[Any, Any]
 
 @lru_cache(1)
 def credentials() -> dict[str, Any]:
-    """What the nodes of a cluster are given that chooses no mode itself."""
+    """Return the arguments that protect a cluster as `REPLIDICT_TEST_MODE` says."""
     mode = os.environ.get("REPLIDICT_TEST_MODE", "plain")
     if mode == "tls":
         folder = TemporaryDirectory()
@@ -45,8 +45,8 @@ def credentials() -> dict[str, Any]:
 
 @contextmanager
 def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
-    """A single node without a network; or, if the kind is "attached", the dict of another process's node, as far as
-    that shows: one that attached to it."""
+    """Open a single node without a network. If the kind is "attached", yield a second dict that is attached to the
+    node, as one in another process would be."""
     if sys.platform == "win32" and kind == "attached":
         pytest.skip("processes can't share a dict")
     with ExitStack() as opened:
@@ -68,7 +68,7 @@ def wire_of(node: Dict) -> TcpTransport:
 
 
 def open_member(root: Path, addresses: list[str], number: int, **arguments: Any) -> Dict:
-    """Open the node of that number in a cluster founded by all addresses."""
+    """Open node `number` of a cluster that all these addresses found."""
     address = addresses[number]
     peers = [each for each in addresses if each != address]
     if not {"secret", "tls", "insecure"} & arguments.keys():
@@ -78,7 +78,7 @@ def open_member(root: Path, addresses: list[str], number: int, **arguments: Any)
 
 @contextmanager
 def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]]:
-    """So many nodes, ready; closed at the end."""
+    """Open `count` nodes, wait until they are ready, and close them at the end."""
     addresses = free_addresses(count)
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(root, addresses, number, **arguments)) for number in range(count)]
@@ -88,7 +88,8 @@ def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]
 
 
 def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0) -> None:
-    """Wait for a condition; the test fails, saying for what, when it does not come true in time."""
+    """Wait until a condition is true. If it takes too long, the test fails, and the message says `what` it waited
+    for."""
     deadline = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < deadline, f"waited {timeout:g} s in vain until {what}"
@@ -97,8 +98,8 @@ def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0)
 
 @contextmanager
 def no_descriptor_left() -> Iterator[None]:
-    """This process can open nothing meanwhile."""
-    import resource  # which Windows lacks
+    """Use up the file descriptors of this process, so that it can open nothing during the `with` block."""
+    import resource  # not available on Windows
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(map(int, os.listdir("/proc/self/fd")))
@@ -118,7 +119,7 @@ def no_descriptor_left() -> Iterator[None]:
 
 
 def leader_of(nodes: list[Dict]) -> Dict:
-    """The leader, once there is exactly one and all know it."""
+    """Wait until all nodes agree on a leader, and return it."""
     found: list[Dict] = []
 
     def agreed() -> bool:
@@ -130,8 +131,8 @@ def leader_of(nodes: list[Dict]) -> Dict:
 
 
 def wait_for_leader(nodes: Iterable[Dict], seconds: float = 600.0) -> None:
-    """From now on these wait so long for a leader before they elect another one: however slow this machine is, an
-    election has to be caused."""
+    """Set the election timeout of running nodes to `seconds`, so that only the test causes elections, and never a slow
+    machine."""
     for node in nodes:
         raft_node = node_of(node)
 

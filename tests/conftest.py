@@ -1,4 +1,4 @@
-"""What every test has to leave behind: nothing. And what the tests of several modules are given."""
+"""Fixtures for all tests, and the check that no test leaves anything behind."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ from tests.wire_support import Certificates
 
 
 def pytest_configure() -> None:
-    """A shell that starts something in the background has it ignore Ctrl-C, which some tests send."""
+    """Let Ctrl-C raise `KeyboardInterrupt`, because some tests send it. Programs that a shell has started in the
+    background ignore it."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish() -> None:
-    """What is there before the first test stays: the collector, which runs after each test, need not look at it."""
-    import_module("hypothesis")  # which asks the collector who refers to something of its plugins
+    """Exclude everything that exists before the first test from garbage collection, which runs after each test."""
+    import_module("hypothesis")  # import it first: it calls `gc.get_referrers`, which does not see frozen objects
     gc.collect()
     gc.freeze()
 
@@ -37,16 +38,16 @@ def open_descriptors() -> set[tuple[str, str]]:
         try:
             found.add((descriptor, os.readlink(f"/proc/self/fd/{descriptor}")))
         except OSError:
-            pass  # the one that listed the directory
+            pass  # the descriptor with which the directory was listed
     return found
 
 
 def opened_since(before: set[tuple[str, str]]) -> set[tuple[str, str]]:
-    """Descriptors that are new, but for those of database files that were open before and still are: a node that other
-    tests use as well reads its file through, or makes a snapshot, on its own. SQLite keeps the reader's descriptor for
-    the next one, since to close it would give up the locks of the node."""
+    """Return the new descriptors, except those of database files that were open before and still are. A node that
+    several tests use may read its file, or make a snapshot, at any time. SQLite then keeps the descriptor, because
+    closing it would release the node's file locks."""
     files = {path + end for _, path in before if path.endswith(".db") for end in ("", "-wal")}
-    # From Python 3.14 on, `multiprocessing` starts two processes that stay, and keeps a pipe to each.
+    # Since Python 3.14, `multiprocessing` starts two processes that keep running, with a pipe to each.
     tracker, server = (sys.modules.get(f"multiprocessing.{name}") for name in ("resource_tracker", "forkserver"))
     kept = {
         str(getattr(getattr(tracker, "_resource_tracker", None), "_fd", None)),
@@ -58,7 +59,7 @@ def opened_since(before: set[tuple[str, str]]) -> set[tuple[str, str]]:
 
 @pytest.fixture(autouse=True)
 def no_leaks() -> Iterator[None]:
-    """No test leaves a thread or a file descriptor behind."""
+    """Check that a test leaves no thread and no file descriptor behind."""
     threads = set(threading.enumerate())
     descriptors = open_descriptors()
     yield

@@ -1,9 +1,10 @@
-"""The console blocks of a page, run in order in one shell, and what they print compared with what the page says.
+"""Runs the console blocks of a page, in order and in one shell, and compares the output with the page.
 
-`python -m tests.console docs/command.md` writes what was printed into the page.
+`python -m tests.console docs/command.md` writes the output into the page.
 
-In a block, lines that begin with "$ " are commands, and go on where they end in a backslash; what follows is their
-output. Ports stand for free ones. What differs from run to run (ids, times, sizes, indices) is compared by its form.
+In a block, lines that begin with "$ " are commands, which a backslash continues on the next line. The lines after a
+command are its output. Free ports take the place of those on the page. Of what differs from run to run (ids, times,
+sizes, indices), only the form is compared.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from tests.serving import ROOT, environment
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 PORT = re.compile(r"\b[89]00\d\b")
 OWN_PORTS = range(32_000, 32_768)
-"""No other test draws from these: while a node of a page is down, its port stays free."""
+"""No other test uses these ports, so the port of a stopped node stays free."""
 LOOKS = re.compile(r"replidict (status|members|get|keys|locks)\b|curl (?!.*-X)|grep ")
-"""Commands that change nothing: they are run again until they print what is expected, as a user would look again."""
-PATIENCE = 60.0  # seconds in which that must be
+"""Commands that change nothing. They are repeated until they print what is expected, as a user would do."""
+PATIENCE = 60.0  # how long they are repeated, in seconds
 MARK = "--- done ---"
 
 _VOLATILE = [
-    (r"revision \d{15,}", "revision N"),  # after a restore it is made from the time
+    (r"revision \d{15,}", "revision N"),  # after a restore, the revision is made from the time
     (r" +", " "),
     (r"\b[0-9a-f]{32}\b", "ID"),
     (r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d([,.]\d+)?(\+00:00)?", "TIME"),
@@ -57,7 +58,7 @@ _VOLATILE = [
 
 @dataclass
 class Step:
-    """A command and what the page says that it prints; `start` and `end` are where that stands in the page."""
+    """A command and its expected output. `start` and `end` are the position of the output in the page."""
 
     command: str
     expected: str
@@ -75,7 +76,7 @@ def steps_of(page: str) -> list[Step]:
 
 
 class Shell:
-    """bash, in a directory, with the installed command on its path."""
+    """bash in a directory, with the installed command on its path."""
 
     def __init__(self, directory: Path, ports: dict[str, str]) -> None:
         self._to = ports
@@ -86,10 +87,10 @@ class Shell:
             ["bash", "--noprofile", "--norc"], cwd=directory, env=settings, bufsize=0,
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
         )  # fmt: skip
-        self.run('set -m; curl() { command curl --silent --show-error "$@"; }')  # as quiet as it is on a terminal
+        self.run('set -m; curl() { command curl --silent --show-error "$@"; }')  # no progress meter, as on a terminal
 
     def run(self, command: str) -> str:
-        """What a command prints, with the ports of the page."""
+        """Run a command. Returns its output, with the ports of the page."""
         assert self._process.stdin is not None and self._process.stdout is not None
         command = PORT.sub(lambda port: self._to[port[0]], command)
         self._process.stdin.write(
@@ -120,7 +121,7 @@ class Shell:
 
 
 def free_ports(page: str) -> dict[str, str]:
-    """A free port for each that the page names; those are in the same order, as addresses are sorted by."""
+    """Choose a free port for each port of the page, in the same order, because members are sorted by address."""
     ports = sorted({port for step in steps_of(page) for port in PORT.findall(step.command)})
     free = free_addresses(len(ports), OWN_PORTS)
     return dict(zip(ports, sorted(each.rpartition(":")[2] for each in free), strict=True))
@@ -128,7 +129,7 @@ def free_ports(page: str) -> dict[str, str]:
 
 @contextmanager
 def shell(directory: Path, ports: dict[str, str]) -> Iterator[Shell]:
-    """A shell for the commands of a page, which is ended at the end."""
+    """Open a shell for the commands of a page, and close it at the end."""
     opened = Shell(directory, ports)
     try:
         yield opened
@@ -137,14 +138,15 @@ def shell(directory: Path, ports: dict[str, str]) -> Iterator[Shell]:
 
 
 def form(text: str) -> list[str]:
-    """The lines of an output, without what differs from run to run."""
+    """Return the lines of an output, with placeholders for what differs from run to run."""
     for pattern, stands_for in _VOLATILE:
         text = re.sub(pattern, stands_for, text, flags=re.MULTILINE)
     return [line.rstrip() for line in text.splitlines()]
 
 
 def perform(bash: Shell, step: Step) -> str:
-    """What the command of a step prints: at once, or, if it only looks, as soon as that is what is expected."""
+    """Run the command of a step, and return its output. If it changes nothing, repeat it until the output is as
+    expected."""
     deadline = time.monotonic() + PATIENCE
     while True:
         said = bash.run(step.command)
@@ -154,7 +156,7 @@ def perform(bash: Shell, step: Step) -> str:
 
 
 def check(path: Path, directory: Path) -> None:
-    """Run a page; each command must print what it says there."""
+    """Run a page, and check that each command prints what the page says."""
     page = path.read_text()
     with shell(directory, free_ports(page)) as bash:
         for step in steps_of(page):
@@ -164,7 +166,7 @@ def check(path: Path, directory: Path) -> None:
 
 
 def rewrite(path: Path) -> None:
-    """Run a page on the ports that it names, and write into it what was printed, where that is of another form."""
+    """Run a page on its own ports, and replace each output on it that has another form now."""
     page = path.read_text()
     pieces, at = [], 0
     ports = {port: port for step in steps_of(page) for port in PORT.findall(step.command)}
@@ -172,7 +174,7 @@ def rewrite(path: Path) -> None:
         for step in steps_of(page):
             print("$", step.command, file=sys.stderr)
             if LOOKS.match(step.command):
-                time.sleep(3)  # nobody knows yet what is worth waiting for
+                time.sleep(3)  # the output to wait for is not known yet, so give the nodes some time
             said = bash.run(step.command)
             pieces += [page[at : step.start], step.expected if form(said) == form(step.expected) else said]
             at = step.end

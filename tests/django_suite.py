@@ -1,6 +1,6 @@
-"""Django's tests of cache backends, run on `ReplidictCache`: `python -m tests.django_suite FOLDER PICKLE DIRECTORY`.
+"""Runs Django's tests of cache backends on `ReplidictCache`: `python -m tests.django_suite FOLDER PICKLE DIRECTORY`.
 
-FOLDER has the tests of a release of Django, and PICKLE is "pickle" or "plain".
+FOLDER contains the tests of a release of Django. PICKLE is "pickle" or "plain". DIRECTORY is that of the cache.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Server-sent events, as a browser reads them: fields, events with data, and the last id."""
+"""Reads server-sent events as a browser does: fields, events with data, and the last id."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 
 class Stream:
-    """The events in the lines of one answer."""
+    """The events in the lines of a response."""
 
     def __init__(self, lines: Iterable[str], last_id: str | None = None) -> None:
         self._lines = iter(lines)
         self.last_id = last_id
 
     def event(self) -> tuple[str, Any] | None:
-        """The next event, by name and data; None at the end of the stream."""
+        """Return the name and the data of the next event, or None at the end of the stream."""
         name, data = "message", ""
         for line in self._lines:
             if line == "":
@@ -35,14 +35,14 @@ class Stream:
         return None
 
     def message(self) -> Any:
-        """The data of the next event, which has to be a message."""
+        """Return the data of the next event, which must be a message."""
         said = self.event()
         assert said is not None and said[0] == "message", said
         return said[1]
 
 
 class EventSource(Stream):
-    """A connection of a browser to a stream."""
+    """A browser's connection to a stream."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""Test suites of those who made the interfaces of `replidict.contrib`: from the source packages of the releases that
-are installed here, for their wheels have none.
+"""The test suites of the libraries that `replidict.contrib` adapts to. They are in the source packages of the installed
+releases, but not in their wheels.
 
-`python -m tests.foreign_suites` fetches them (`make foreign-suites`).
+`python -m tests.foreign_suites` downloads them (`make foreign-suites`).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _place(package: str) -> Path:
 
 
 def fetch(package: str) -> None:
-    """Fetch the tests of a package, unless they are here."""
+    """Download the tests of a package, unless they are there already."""
     if _place(package).exists():
         return
     with tempfile.TemporaryDirectory() as scratch:
@@ -45,20 +45,21 @@ def fetch(package: str) -> None:
 
 
 def folder_with_tests_of(package: str) -> Path:
-    """What has the tests of a package in its folder `tests`. Skips the test that asks, where they were not fetched."""
+    """Return the folder that has a package's tests in `tests`. If they were not downloaded, skip the calling test."""
     if not _place(package).exists():
         pytest.skip(f"the source package of {package} is not here: make foreign-suites")
     return _place(package)
 
 
 def run(script: str, *arguments: str | Path, cwd: Path = ROOT) -> subprocess.Popen[str]:
-    """Begin to run a suite in a process of its own: a module of these tests, which prints what came of it."""
+    """Start a suite in a process of its own. `script` is one of the modules in this folder, which prints the
+    outcome."""
     command = [sys.executable, "-m", script, *map(str, arguments)]
     return subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 def outcome(process: subprocess.Popen[str]) -> dict[str, Any]:
-    """What came of it: the number of tests run, and the names of those that failed or were skipped."""
+    """Wait for a suite. Returns the number of tests, and the names of those that failed or were skipped."""
     out, err = process.communicate(timeout=300)
     assert out, err
     found: dict[str, Any] = json.loads(out.splitlines()[-1])

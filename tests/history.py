@@ -1,12 +1,13 @@
-"""Histories of dict operations, recorded for `linearizability.check`, and what a dict does (`apply`).
+"""Histories of dict operations for `linearizability.check`, and the behaviour of a dict (`apply`).
 
-A recorder writes one `Operation` per call, by these rules:
+A test records one `Operation` for each call, by these rules:
 
-1. `call` is stamped before the operation starts and `ret` after it ended, on one clock that all clients share. Equal
-   stamps count as concurrent: a coarse clock never raises a false alarm but hides violations, so count events instead.
-2. An operation that surely did not happen (`NotCommitted`), and a read that failed, are left out.
-3. An operation whose outcome is unknown has `ret=None`: it takes effect at any moment after its call, or never.
-4. Keys and values are hashable and compared by `==`; None is not a value, because as a result it means "no such key".
+1. `call` is the time before the operation starts and `ret` the time after it has ended, both from a clock that all
+   clients share. Operations with equal times count as concurrent. So a coarse clock never causes a false alarm, but it
+   can hide violations; a counter of events can't.
+2. Operations that certainly did not happen (`NotCommitted`) are left out, and so are reads that failed.
+3. An operation with an unknown outcome has `ret=None`: it takes effect at any time after its call, or never.
+4. Keys and values are hashable and compared by `==`. None can't be a value, because as a result it means "no such key".
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from typing import Any
 
 READS = frozenset({"get", "len", "snapshot"})
 SPANNING = frozenset({"transact", "update", "clear", "snapshot", "popitem", "len"})  # these have no key
-UNCHECKED = frozenset({"set", "update", "clear"})  # what they return is ignored: None, or a revision
+UNCHECKED = frozenset({"set", "update", "clear"})  # their results are ignored: None, or a revision
 POPS = frozenset({"pop", "popitem"})
 TESTS = (
     frozenset({"transact", "delete", "add", "compare_and_set"}) | POPS
-)  # a false result, or None, says that nothing changed
+)  # a false result, or None, means that nothing changed
 
 State = tuple[tuple[Any, Any], ...]  # the items of the dict, in its order
 
@@ -31,10 +32,11 @@ State = tuple[tuple[Any, Any], ...]  # the items of the dict, in its order
 class Operation:
     """One call by one client. The results are those of dict, except that None means "no such key" or "empty".
 
-    Arguments: `set` and `add` take a value, `compare_and_set` takes (expected, value), `update` a mapping or items.
-    `transact` takes (what it read, what it wrote), both as items, of which None means "absent"; it does nothing, and
-    gives False, if what it read is not so.
-    Results: `delete`, `add` and `compare_and_set` say whether they did it; `snapshot` is a mapping, or items, in order.
+    Arguments: `set` and `add` take a value, `compare_and_set` takes (expected, value), and `update` takes a mapping or
+    items. `transact` takes (what it read, what it wrote), both as items in which None means "absent". If what it read
+    is not true any more, it does nothing and returns False.
+    Results: `delete`, `add` and `compare_and_set` return whether they changed the dict. `snapshot` returns a mapping,
+    or items in order.
     """
 
     client: int | str
@@ -68,12 +70,12 @@ class Operation:
         return inf if self.ret is None else self.ret
 
     def only_reads(self) -> bool:
-        """Whether its result says that it changes nothing, whatever the state."""
+        """Whether it can't have changed the dict, judging by its kind and result."""
         failed = self.kind in TESTS and (self.result is None or (self.kind not in POPS and not self.result))
         return self.kind in READS or (self.ret is not None and failed)
 
     def writes(self) -> State:
-        """The items that it may bring into the dict."""
+        """Return the items that it may have put into the dict."""
         if self.only_reads() or self.kind not in {"set", "add", "compare_and_set", "update", "transact"}:
             return ()
         if self.kind == "transact":
@@ -82,7 +84,7 @@ class Operation:
         return value if self.kind == "update" else ((self.key, value),)
 
     def saw(self) -> State:
-        """The items that were in the dict when it came, by its result."""
+        """Return the items that it found in the dict, judging by its result."""
         if self.ret is None or self.result is None:
             return ()
         if self.kind == "transact":
@@ -94,7 +96,7 @@ class Operation:
 
 
 def apply(state: State, op: Operation) -> tuple[State, Any]:
-    """What a dict does: the state after `op`, and its result."""
+    """Do what a dict does. Returns the state after `op`, and its result."""
     content, key, argument, result = dict(state), op.key, op.argument, None
     match op.kind:
         case "get":

@@ -1,4 +1,4 @@
-"""The store over HTTP for tests: an app over a dict, called without a network, and what every refusal looks like."""
+"""Helpers for tests of the HTTP API: an app that is called without a network, and a check of error responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BASE = "http://localhost:8001"
 
 
 def path_of(key: str) -> str:
-    """Where a key is. A lone dot is escaped as well: clients resolve it."""
+    """Return the path of a key. Dots are escaped, too, because clients resolve `/.` and `/..`."""
     return "/kv/" + quote(key, safe="").replace(".", "%2E")
 
 
@@ -36,7 +36,7 @@ def store(
     token: str | None = None,
     options: Options = Options(durability="process"),  # noqa: B008 -- frozen
 ) -> Iterator[tuple[Dict, TestClient]]:
-    """A dict of its own, and a client of the app over it."""
+    """Open a dict, and a client of the app that serves it."""
     with (
         ReplicatedDict[Any, Any](root / "d", options=options) as d,
         client_of(d, token=token) as client,
@@ -45,7 +45,7 @@ def store(
 
 
 def assert_problem(response: Any, name: str | None, status: int | None = None) -> str:
-    """The answer is a problem in the form of RFC 9457, of this type; returns its detail."""
+    """Check that a response is a problem of this type, in the format of RFC 9457. Returns its detail."""
     body = response.json()
     assert response.headers["Content-Type"] == "application/problem+json", response.text
     if name is None:

@@ -1,6 +1,6 @@
-"""The tests of `limits` for its storages, on `ReplidictStorage` and `AsyncReplidictStorage`. `test_contrib_limits.py`
-copies this file to an empty directory and runs it there, with the tests of `limits` as the package `tests`.
-"""
+"""Runs the tests of `limits` for its storages on `ReplidictStorage` and `AsyncReplidictStorage`.
+`test_contrib_limits.py` copies this file to an empty directory and runs it there, with the tests of `limits` as the
+package `tests`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ for kind in ("all_storage", "moving_window_storage", "sliding_window_counter_sto
 
 
 def classes_of(module: str) -> dict[str, Any]:
-    """The classes of tests in a module, but those of the base classes of storages."""
+    """Return the test classes of a module, except those for the base classes of storages."""
     found = vars(importlib.import_module(f"tests.{module}"))
     names = [name for name in found if name.startswith("Test") and name not in ("TestBaseStorage", "TestStorageErrors")]
     for name in names:

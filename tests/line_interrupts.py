@@ -19,7 +19,8 @@ def _ctrl_c() -> None:
 
 
 def interrupted(point: int, work: Callable[[], None], handler: Callable[[], object] = _ctrl_c) -> bool:
-    """Have `handler` called before the `point`th line of the package that `work` runs. Returns whether it got there."""
+    """Run `work`, and call `handler` before the line of the package that follows the first `point` ones. Returns
+    whether it got that far."""
     lines, reached = 0, False
 
     def look(frame: FrameType, event: str, argument: object) -> Any:
@@ -27,7 +28,7 @@ def interrupted(point: int, work: Callable[[], None], handler: Callable[[], obje
         if not frame.f_code.co_filename.startswith(PACKAGE):
             return None
         line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
-        lines += event == "line" and line != "try:"  # which does nothing that could be interrupted
+        lines += event == "line" and line != "try:"  # `try:` does nothing, so nothing can be interrupted there
         if lines > point:
             sys.settrace(None)
             reached = True

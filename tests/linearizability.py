@@ -1,21 +1,27 @@
-"""Is a recorded history of dict operations linearizable: does one order explain every result and respect real time?
+"""Checks whether a history of dict operations is linearizable: whether one order explains all results and respects real
+time.
 
-The specification is a plain `dict` (`history.apply`). The search is Wing and Gong's, with Lowe's memory of
-configurations (what is placed, state), as in Porcupine: in a linked list of calls and returns, whatever was called
-before the first return may come next. What it leaves out never changes the verdict:
+The specification is a plain `dict` (`history.apply`). The search is that of Wing and Gong, with Lowe's cache of
+configurations (the placed operations and the state), as in Porcupine. Calls and returns are in a linked list, and each
+operation that was called before the first return may come next. The search takes some shortcuts, which never change the
+verdict:
 
-- **Unseen values.** No result tells apart two values that nothing ever compares with, so all of them become one.
-- **Reads at once.** An operation that, given its result, cannot change any state (a read, a failed compare-and-set) is
-  placed as soon as it fits: every order in which it comes later stays valid when it is moved to here.
-- **Twins.** Of equal operations that may come next, the first to return goes first: swapping the two breaks nothing.
-  Of equal unknown ones the first called goes first, since none of them ever has to.
-- **Lost values.** A step is refused if it removes a value that an operation yet to be placed saw and none can write.
-- **Transactions** are checked for strict serializability, since each is one operation on several keys. What it read is
-  told by value: a key that was changed and changed back, or deleted and stored again, between read and commit is not
-  noticed where values repeat, nor is a read whose value the history does not tell. A conflict is always allowed.
-- **Fewer unknowns win.** Nothing obliges an unknown operation to happen. So a configuration fails if another one, with
-  the same state and the same returned operations, used a subset of its unknown operations and failed. (Of all failed
-  ones that could be completed, the one nearest to completion would lead to another one that is nearer.)
+- **Unseen values.** Values that no operation compares with anything can't be told apart by any result, so all of them
+  are treated as one.
+- **Reads at once.** An operation that can't change the state, given its result (a read, or a failed compare-and-set),
+  is placed as soon as it fits. Any valid order that has it later remains valid if it is moved here.
+- **Twins.** Of equal operations that may come next, the first to return is placed first, because swapping them changes
+  nothing. Of equal unknown ones, the first to be called is placed first, because none of them has to happen.
+- **Lost values.** A step is rejected if it removes a value that a remaining operation saw, and no remaining operation
+  can write that value again.
+- **Transactions** are checked for strict serializability, because each is one operation on several keys. What they read
+  is compared by value. So if values repeat, the check misses a key that was changed and changed back, or deleted and
+  stored again, between read and commit. It also misses reads whose values are not in the history. Conflicts are always
+  allowed.
+- **Fewer unknowns win.** An unknown operation never has to happen. So a configuration fails if another one has failed
+  that has the same state and the same returned operations, and a subset of its unknown operations. (Suppose that a
+  failed configuration could be completed, and take the one nearest to completion: it would lead to another one that is
+  nearer.)
 """
 
 from __future__ import annotations
@@ -33,11 +39,13 @@ _UNSEEN = object()
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What `check` found: `assert verdict.ok, verdict` shows the explanation."""
+    """The result of `check`. `assert verdict.ok, verdict` shows the explanation."""
 
     outcome: Literal["linearizable", "not linearizable", "undecided"]
     explanation: str = ""
-    order: tuple[Operation, ...] = ()  # if linearizable, an order that proves it; per key, one key after the other
+    order: tuple[
+        Operation, ...
+    ] = ()  # if linearizable, an order that proves it (key by key if keys were checked one by one)
     configurations: int = 0  # how many the search looked at
 
     @property
@@ -49,7 +57,8 @@ class Verdict:
 
 
 def partition_by_key(history: Iterable[Operation]) -> dict[Hashable, list[Operation]]:
-    """One history per key: the whole is linearizable iff each of these is (locality: Herlihy and Wing)."""
+    """Split a history into one for each key. It is linearizable if and only if all parts are (locality: Herlihy and
+    Wing)."""
     parts: defaultdict[Hashable, list[Operation]] = defaultdict(list)
     for op in history:
         if op.kind in SPANNING:
@@ -59,7 +68,8 @@ def partition_by_key(history: Iterable[Operation]) -> dict[Hashable, list[Operat
 
 
 def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = None, seconds: float = 60.0) -> Verdict:
-    """Check `history` against a dict that held `initial`: key by key if no operation spans keys, else as a whole."""
+    """Check `history` against a dict that contained `initial` at the start. Keys are checked one by one, unless an
+    operation spans several."""
     operations, start, end = list(history), tuple((initial or {}).items()), time.monotonic() + seconds
     whole = any(op.kind in SPANNING for op in operations)
     parts = [operations] if whole else sorted(partition_by_key(operations).values(), key=len)
@@ -78,10 +88,10 @@ def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = N
 
 
 def _explain(initial: State, search: _Search, seconds: float) -> str:
-    """Draw the first return that no order explains (whatever precedes it in time is linearizable), if time allows."""
+    """Draw the first return that no order explains, if there is enough time. Everything before it is linearizable."""
     returns, limit = search.ops[: search.count], time.monotonic() + seconds
     good, bad, step, order = search.furthest, search.count, 1, search.best
-    while bad - good > 1:  # gallop from where the search got to, since a prefix that is linearizable is checked faster
+    while bad - good > 1:  # gallop from where the search got to: linearizable prefixes are checked faster
         middle = good + step if good + step < bad else (good + bad) // 2
         known = set(map(id, returns[:middle]))
         opened = [op for op in search.ops if id(op) not in known and op.call <= returns[middle - 1].end]
@@ -89,7 +99,7 @@ def _explain(initial: State, search: _Search, seconds: float) -> str:
         if (ok := probe.run()) is None:
             break
         good, bad, step, order = (middle, bad, step * 2, probe.best) if ok else (good, middle, 1, order)
-    state, culprit = initial, returns[good]  # if time ran out, what the order could not get past
+    state, culprit = initial, returns[good]  # if time ran out, the return where the search got stuck
     for op in order:
         state = apply(state, op)[0]
     placed = {(op.client, op.call) for op in [*order, culprit]}
@@ -110,7 +120,7 @@ def _explain(initial: State, search: _Search, seconds: float) -> str:
 
 
 def _shape(op: Operation, seen: set[Any]) -> Operation:
-    """What `op` does to the dict, whoever calls it and whenever, with all unseen values made one."""
+    """Return what `op` does to the dict, without client and times. All unseen values become one."""
     argument = op.argument
     if op.kind == "update":
         argument = [(key, value if (key, value) in seen else _UNSEEN) for key, value in argument]
@@ -126,14 +136,15 @@ def _shape(op: Operation, seen: set[Any]) -> Operation:
 
 
 class _Search:
-    """One search for an order of `history`, until the moment `limit`. Operations are numbered as they return."""
+    """A search for an order of `history`, which gives up at the time `limit`. Operations are numbered in the order in
+    which they return."""
 
     def __init__(self, history: Iterable[Operation], initial: State, limit: float) -> None:
         self.ops = ops = sorted(
             (op for op in history if op.ret is not None or op.kind not in READS), key=lambda op: (op.end, op.call)
         )
         self.limit, self.configurations, self.furthest = limit, 0, -1
-        self.best: list[Operation] = []  # an order of all that returned before operation number `furthest`
+        self.best: list[Operation] = []  # an order that has all operations numbered below `furthest`
         self.count = count = sum(op.ret is not None for op in ops)
         seen = {item for op in ops for item in op.saw()}
         seen.update((op.key, op.argument[0]) for op in ops if op.kind == "compare_and_set")
@@ -143,26 +154,30 @@ class _Search:
         self.shapes = list(shapes)
         self.reads = [op.only_reads() for op in shapes]
         self.writes, self.saw = [op.writes() for op in shapes], [op.saw() for op in shapes]
-        self.writers = Counter(item for shape in self.shape for item in self.writes[shape])  # of those yet to be placed
+        self.writers = Counter(
+            item for shape in self.shape for item in self.writes[shape]
+        )  # only counts operations that are not placed yet
         self.seers = Counter(item for shape in self.shape for item in self.saw[shape])
         self.unknown: defaultdict[int, list[int]] = defaultdict(list)
         for number in range(count, len(ops)):
             self.unknown[self.shape[number]].append(number)
-        # The linked list: event n is the call of operation n, event count + n its return; the head is the last event.
+        # The linked list. Event n is the call of operation n, and event count + n is its return. The last event is the
+        # head.
         events = [(op.call, False, number) for number, op in enumerate(ops[:count])]
         events += [(op.end, True, count + number) for number, op in enumerate(ops[:count])]
         ring = [2 * count, *(event for _, _, event in sorted(events))]
         self.after, self.before = [0] * len(ring), [0] * len(ring)
         for left, right in zip(ring, ring[1:] + ring[:1], strict=True):
             self.after[left], self.before[right] = right, left
-        self.trail: list[int] = []  # what is placed, in its order
-        self.placed = 0  # bit n: operation n, which returned, is in the trail
+        self.trail: list[int] = []  # the placed operations, in order
+        self.placed = 0  # bit n is set if the returned operation n is in the trail
         self.states, self.numbers = [initial], {initial: 0}
         self.steps: dict[tuple[int, int], tuple[int, State] | None] = {}
 
     def run(self) -> bool | None:
-        """Whether there is an order; None if time is up. Depth first: the stack says what to undo, and to try next."""
-        state, used = 0, 0  # used, bit n: operation count + n, which is unknown, is in the trail
+        """Return whether there is an order, or None if time is up. The search is depth-first. Each entry of the stack
+        says what to undo and what to try next."""
+        state, used = 0, 0  # bit n of `used` is set if the unknown operation count + n is in the trail
         tried: defaultdict[tuple[int, int, int], list[int]] = defaultdict(list)
         stack: list[tuple[int, Iterator[tuple[int, int, int]]]] = []
         while True:
@@ -190,7 +205,8 @@ class _Search:
                 return False
 
     def _place_reads(self, state: int) -> tuple[list[int], int]:
-        """Place every read that fits; which returned operations may come next then, and which of all returns first."""
+        """Place every read that fits. Returns the returned operations that may come next, and the one that returns
+        first."""
         while True:
             candidates, progress, event = [], False, self.after[-1]
             while event < self.count:
@@ -205,8 +221,9 @@ class _Search:
                 return candidates, event - self.count
 
     def _choices(self, candidates: list[int], first: int, state: int, used: int) -> Iterator[tuple[int, int, int]]:
-        """The steps to try: the operation, the state after it, and the unknown operations used by then."""
-        turns = [(number, used) for number in sorted(candidates)]  # the most urgent first
+        """Yield the steps to try: the operation, the state after it, and the unknown operations that are used by
+        then."""
+        turns = [(number, used) for number in sorted(candidates)]  # the first to return comes first
         for twins in self.unknown.values():
             number = next((twin for twin in twins if not used >> twin - self.count & 1), -1)
             if number >= 0 and self.ops[number].call <= self.ops[first].end:
@@ -222,7 +239,8 @@ class _Search:
             tried.add(shape)
 
     def _step(self, state: int, shape: int) -> tuple[int, State] | None:
-        """The state after an operation of this shape, and the items that it removes; None if its result is another."""
+        """Return the state after an operation of this shape, and the items that it removes. Returns None if its result
+        would be different."""
         if (state, shape) not in self.steps:
             op, before = self.shapes[shape], self.states[state]
             after, result = apply(before, op)

@@ -1,8 +1,8 @@
-"""The story of docs/containers.md: three machines, each with a node in a container behind published ports.
+"""The scenario of docs/containers.md: three machines, each with a node in a container whose ports are published.
 
-`python -m tests.machines DIRECTORY`, in network, mount, process and host name namespaces of its own, which
-`test_deploy` makes: all traffic stays there, and everything goes with them. A machine is a network namespace on a
-bridge. Its container is another one behind it, where the machine's name stands for the container's own address.
+`test_deploy` runs `python -m tests.machines DIRECTORY` in new network, mount, process and host name namespaces. So all
+traffic stays there, and everything disappears with them. A machine is a network namespace on a bridge. Its container is
+another one behind it, in which the machine's name resolves to the container's own address.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ async def main():
     await asyncio.gather(*(server.serve_forever() for server in servers))
 asyncio.run(main())
 """
-"""What publishes the ports of a container, as the proxy of Docker does."""
+"""Forwards the published ports to a container, as Docker's proxy does."""
 
 CONTAINER = 'mount --bind "$1" /etc/hosts && hostname "$2" && shift 2 && exec "$@"'
 
@@ -58,13 +58,13 @@ def ip(words: str) -> None:
 
 
 class Machine:
-    """A machine with its container."""
+    """A machine and its container."""
 
     def __init__(self, root: Path, number: int) -> None:
         self.name, self.number, self.root = NAMES[number - 1], number, root
         self.address = ""
         self._starts = 0
-        self._running: list[subprocess.Popen[bytes]] = []  # what publishes the ports, and the node
+        self._running: list[subprocess.Popen[bytes]] = []  # the proxy that publishes the ports, and the node
         (root / self.name).mkdir()
         for there in (self.name, f"{self.name}-container"):
             ip(f"netns add {there}")
@@ -84,7 +84,7 @@ class Machine:
         ip(f"-n {self.name} link set eth0 up")
 
     def start(self, machines: list[Machine]) -> None:
-        """Start a new container, which has another address than the last one."""
+        """Start a new container, whose address differs from that of the last one."""
         self._starts += 1
         container, inside = f"{self.name}-container", f"172.17.{self.number}.{self._starts + 1}"
         ip(f"-n {container} addr flush dev eth0")
@@ -92,7 +92,7 @@ class Machine:
         ip(f"-n {container} link set eth0 up")
         ip(f"-n {container} route add default via 172.17.{self.number}.1")
         for other in machines:
-            if other is not self:  # in place of a translation of addresses: answers find the container
+            if other is not self:  # takes the place of NAT, so that answers find the container
                 ip(f"-n {self.name} route replace 172.17.{other.number}.0/24 via {other.address}")
         hosts = self.root / self.name / "hosts"
         known = [f"{inside if each is self else each.address} {each.name}\n" for each in machines]
@@ -120,7 +120,8 @@ class Machine:
         publishes.wait(60)
 
     def ask(self, path: str, data: bytes | None = None) -> bytes | None:
-        """What the node answers at its machine's published port; None if that is no success."""
+        """Send a request to the node through its machine's published port. Returns the answer, or None if the request
+        fails."""
         token = (self.root / "secrets" / "token").read_text().strip()
         request = urllib.request.Request(
             f"http://{self.address}:8001{path}", data, {"Authorization": f"Bearer {token}"},
@@ -139,7 +140,7 @@ def ready(machines: Iterable[Machine]) -> None:
 
 
 def main(root: Path) -> None:
-    """Found a cluster; replace one container after the other; have all come back with new addresses."""
+    """Found a cluster, replace the containers one by one, then kill all nodes and restart them with new addresses."""
     subprocess.run("mount -t tmpfs none /run && mkdir /run/netns", shell=True, check=True)
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *NAMES], check=True, capture_output=True)
     ip("link set lo up")

@@ -1,4 +1,4 @@
-"""Earlier releases, out of the project's own history, to be run beside the present one."""
+"""Extracts earlier releases from the project's Git history, to test them together with the current one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ ROOT = Path(__file__).parent.parent
 
 @cache
 def sources(release: str) -> Path:
-    """Where its sources are, tests included; a skip that says so where the history does not reach back so far."""
+    """Return a directory with the sources and tests of a release. If the release is not in the Git history, skip the
+    test."""
     try:
         archived = subprocess.run(
             ["git", "archive", COMMITS[release], "replidict", "tests"], cwd=ROOT, capture_output=True, check=True

@@ -1,7 +1,6 @@
 """Makes `docs/page.png`, the picture of the status page: `python -m tests.page_picture`.
 
-It takes five minutes, and needs Chromium, the ports 7001 to 7003 and 8001 to 8003, and a machine that does nothing
-else.
+It takes five minutes. It needs Chromium, the ports 7001 to 7003 and 8001 to 8003, and a machine that is otherwise idle.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ while True:
 
 
 def take(driver: webdriver.Chrome, to: Path) -> None:
-    """Take the picture, down to the last elections."""
+    """Take a picture of the page, down to the list of the last elections."""
     driver.execute_cdp_cmd(
         "Emulation.setDeviceMetricsOverride",
         {"width": WIDTH, "height": 1500, "deviceScaleFactor": 1, "mobile": False},
@@ -54,7 +53,7 @@ def take(driver: webdriver.Chrome, to: Path) -> None:
 
 
 def main(seconds: float = 300.0) -> None:
-    """Three nodes, three processes that share one of them, and an election on the way."""
+    """Run three nodes, and three processes that share one of them. Halfway, kill the leader to cause an election."""
     ways = ["--bootstrap", *["--join localhost:7001"] * 2]
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as end:
         nodes = [
@@ -75,7 +74,9 @@ def main(seconds: float = 300.0) -> None:
         leader = nodes[leader_of(urls)]
         leader.end(signal.SIGKILL)
         leader.start()
-        driver = end.enter_context(chromium_runs())  # long before: to start it takes both processors
+        driver = end.enter_context(
+            chromium_runs()
+        )  # start it long before the picture, because that keeps both processors busy
         driver.get(urls[1])
         time.sleep(seconds / 2)
         take(driver, ROOT / "docs" / "page.png")

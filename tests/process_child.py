@@ -1,11 +1,11 @@
-"""What runs in the processes that `processes` starts: a node, or the proxies between nodes.
+"""The processes that `processes` starts: a node, or the proxies between nodes.
 
     python -m tests.process_child node CONFIG
     python -m tests.process_child network PAIRS
 
-Requests come as lines of JSON on the standard input, answers go out as lines on the standard output; the end of the
-input is the end. A node's file is watched: the process can be told to die at a chosen step of what it does with it
-(`Scissors`), and it notes how much of its write-ahead log is synced (`Synced`), so that a test can take away the rest.
+They read requests from standard input and write answers to standard output, as lines of JSON, and exit when the input
+ends. A test can have a node killed at a chosen step of writing its file (`Scissors`). The node also records how much of
+its write-ahead log is synced (`Synced`), so that a test can remove the rest.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from replidict.server.open_node import OpenNode
 from replidict.storage.directory import FILE_NAME
 from replidict.version import LEVEL
 
-THREADS = 16  # operations under way in one node at a time
+THREADS = 16  # how many operations a node does at a time
 
 
 class Scissors:
-    """Kills this process at a chosen step of what it does with its file.
+    """Kills this process at a chosen step of writing its file.
 
-    The steps are regular expressions for SQL statements (or FSYNC and RENAME with the file's name), to be met in this
-    order; the process dies before the last one, or after it if the list ends with "after".
+    The steps are regular expressions for SQL statements (or FSYNC and RENAME with the file's name), which must match in
+    this order. The process is killed before the last step, or after it if the list ends with "after".
     """
 
     def __init__(self) -> None:
@@ -49,17 +49,17 @@ class Scissors:
         self._after = False
 
     def arm(self, steps: list[str]) -> None:
-        """Die at these steps."""
+        """Kill the process at these steps."""
         self._after = steps[-1] == "after"
         self._steps = steps[:-1] if self._after else list(steps)
 
     def at(self, statement: str, *, after: bool = False) -> None:
-        """This is about to be done, or done."""
+        """Called before and after each SQL statement, fsync and rename."""
         if not self._steps or after != (self._after and len(self._steps) == 1):
             return
         if re.match(self._steps[0], " ".join(statement.split())):
             if len(self._steps) == 1:
-                os.kill(os.getpid(), 9)  # SIGKILL, which Windows has under no name
+                os.kill(os.getpid(), 9)  # SIGKILL, which has no name on Windows
             del self._steps[0]
 
 
@@ -67,7 +67,7 @@ scissors = Scissors()
 
 
 class Synced:
-    """Notes in the file `synced` up to where the write-ahead log was written when the last commit returned."""
+    """Records in the file `synced` how long the write-ahead log was when the last commit returned."""
 
     def __init__(self) -> None:
         self._directory: Path | None = None
@@ -76,11 +76,11 @@ class Synced:
         self._frames = 0
 
     def watch(self, directory: str) -> None:
-        """Commits from now on are to this directory's file."""
+        """Record the commits to this directory's file from now on."""
         self._directory = Path(directory)
 
     def note(self) -> None:
-        """A commit has returned."""
+        """Called when a commit has returned."""
         if self._directory is None or not (self._directory / f"{FILE_NAME}-wal").exists():
             return
         with (self._directory / f"{FILE_NAME}-wal").open("rb") as wal:
@@ -102,7 +102,7 @@ synced = Synced()
 
 
 class CuttingConnection(sqlite3.Connection):
-    """A connection that shows each statement to the scissors, and notes how far its file is known to be synced."""
+    """A connection that reports its statements to `scissors`, and its commits to `synced`."""
 
     def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
         scissors.at(sql)
@@ -114,20 +114,14 @@ class CuttingConnection(sqlite3.Connection):
 
 
 def _watch_files() -> None:
-    """Put the scissors where this process touches its files."""
-    connect, open_file, fsync, rename = sqlite3.connect, os.open, os.fsync, os.rename
-    names: dict[int, str] = {}
+    """Patch the functions with which this process writes files, so that they call `scissors`."""
+    connect, fsync, rename = sqlite3.connect, os.fsync, os.rename
 
     def cutting_connect(*args: Any, **kwargs: Any) -> Any:
         return connect(*args, **{"factory": CuttingConnection, **kwargs})
 
-    def naming_open(path: Any, *args: Any, **kwargs: Any) -> int:
-        descriptor = open_file(path, *args, **kwargs)
-        names[descriptor] = os.fsdecode(path)
-        return descriptor
-
     def cutting_fsync(descriptor: int) -> None:
-        name = f"FSYNC {names[descriptor]}"
+        name = f"FSYNC {os.readlink(f'/proc/self/fd/{descriptor}')}"
         scissors.at(name)
         fsync(descriptor)
         scissors.at(name, after=True)
@@ -138,7 +132,6 @@ def _watch_files() -> None:
         scissors.at(f"RENAME {source}", after=True)
 
     sqlite3.connect = cutting_connect
-    setattr(os, "open", naming_open)  # noqa: B010
     setattr(os, "fsync", cutting_fsync)  # noqa: B010 -- not quite the type of the original
     setattr(os, "rename", cutting_rename)  # noqa: B010
 
@@ -148,15 +141,15 @@ def _call_through_proxies(via: dict[str, str]) -> None:
     direct = vars(dialing)["dial"]
     fronts = {split_address(called): split_address(front) for called, front in via.items()}
 
-    def dial(target: Any) -> Any:
+    def dial(target: Any, *timeout: float) -> Any:
         family, (host, port, *rest) = target
-        return direct((family, (*fronts.get((host, port), (host, port)), *rest)))
+        return direct((family, (*fronts.get((host, port), (host, port)), *rest)), *timeout)
 
-    setattr(dialing, "dial", dial)  # noqa: B010 -- no name that a type checker knows to be changeable
+    setattr(dialing, "dial", dial)  # noqa: B010 -- type checkers don't allow an assignment
 
 
 class _Lines:
-    """Answers, one line each, from any thread."""
+    """Writes answers, one per line, from any thread."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
@@ -169,7 +162,7 @@ class _Lines:
 
 
 def run_node(config: dict[str, Any]) -> None:
-    """A node: requests in, answers out, until the input ends."""
+    """Run a node: read requests and write answers until the input ends."""
     if config["via"]:
         _call_through_proxies(config["via"])
     _watch_files()
@@ -216,7 +209,7 @@ def run_node(config: dict[str, Any]) -> None:
         call = time.monotonic()
         try:
             value = perform(kind, args, kwargs)
-        except Exception as error:  # noqa: BLE001 -- told to the parent
+        except Exception as error:  # noqa: BLE001 -- reported to the parent
             ret = None if type(error).__name__ in ("OutcomeUnknown", "StorageError") else time.monotonic()
             lines.put({"id": number, "call": call, "ret": ret, "error": type(error).__name__, "message": str(error)})
         else:
@@ -232,7 +225,7 @@ def run_node(config: dict[str, Any]) -> None:
 
 
 async def run_network(pairs: list[list[str]]) -> None:
-    """The proxies: requests in, answers out, until the input ends."""
+    """Run the proxies: read requests and write answers until the input ends."""
     gates = {(one, other): asyncio.Event() for one, other, _ in pairs}
     for gate in gates.values():
         gate.set()

@@ -1,10 +1,10 @@
-"""Nodes as processes of their own, and what befalls them: killed, paused, cut off, or cut short within a commit.
+"""Nodes as processes of their own. Tests can pause them, cut them off, or kill them, even during a commit.
 
-`Process` is one node, `Network` a proxy for each pair of nodes, a process as well. Both run `process_child`, which
-takes requests as lines of JSON on its standard input and answers on its standard output. Calls are stamped in the
-child, just around the operation, by the clock that all processes of a machine share.
+`Process` is one node. `Network` is a process with a proxy for each pair of nodes. Both run `process_child`, which reads
+requests from its standard input and writes answers to its standard output, as lines of JSON. The child notes the time
+just before and after each operation, by the clock that all processes of a machine share.
 
-Only processes started here are ever signalled, by their process id.
+Signals are only sent to processes that were started here, by process id.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ ROOT = Path(__file__).parent.parent
 
 
 class Died(Exception):
-    """The process ended before it answered: the operation may or may not have happened."""
+    """The process ended before it answered, so the operation may or may not have happened."""
 
 
 class Refused(Exception):
-    """The operation raised; `kind` is the name of the error."""
+    """The operation raised an error. `kind` is the name of the error's class."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(f"{kind}: {message}")
@@ -44,10 +44,10 @@ class Refused(Exception):
 
 @dataclass(frozen=True)
 class Answer:
-    """What came of one operation: when it was called and returned (`time.monotonic`), and its value or error."""
+    """The outcome of an operation: when it was called and returned (`time.monotonic`), and its value or error."""
 
     call: float
-    ret: float | None  # None: the process died, or says that the outcome is unknown
+    ret: float | None  # None: the process died, or reports that the outcome is unknown
     value: Any = None
     error: str | None = None
     message: str = ""
@@ -59,11 +59,11 @@ class Answer:
 
     @property
     def surely_not(self) -> bool:
-        """Whether it surely had no effect."""
+        """Whether it certainly had no effect."""
         return self.error in ("NotCommitted", "RemovedError", "ReadTimeout", "EncodingError")
 
     def result(self) -> Any:
-        """The value. Raises `Refused` or `Died`."""
+        """Return the value. Raises `Refused` or `Died`."""
         if self.error == "Died":
             raise Died(self.message)
         if self.error is not None:
@@ -72,7 +72,7 @@ class Answer:
 
 
 class _Child:
-    """A process that answers lines with lines."""
+    """A process that runs `process_child`."""
 
     def __init__(self, *arguments: str, tree: Path = ROOT) -> None:
         self._popen = subprocess.Popen(
@@ -97,7 +97,7 @@ class _Child:
             try:
                 message = json.loads(line)
             except ValueError:
-                break  # killed while it wrote
+                break  # the process was killed while it was writing
             if not self.greeting.done():
                 self.greeting.set_result(message)
             elif "id" in message:
@@ -117,7 +117,7 @@ class _Child:
         return f"process {self.pid}, which said first {self.greeting.result()}"
 
     def submit(self, kind: str, *args: Any, **kwargs: Any) -> Future[Answer]:
-        """Have an operation done. The future always gets an answer: the last one is that the process died."""
+        """Start an operation. The future always gets an answer, even if the process dies."""
         future: Future[Answer] = Future()
         call = time.monotonic()
         with self._mutex:
@@ -134,7 +134,7 @@ class _Child:
                 self._popen.stdin.write(line)
                 self._popen.stdin.flush()
         except (OSError, ValueError):
-            pass  # it is dead, or its input closed: the reader answers
+            pass  # the process has ended, or its input is closed: `_read` answers
         return future
 
     @property
@@ -145,14 +145,14 @@ class _Child:
         self._popen.send_signal(number)
 
     def end(self, *, kill: bool) -> int:
-        """End it, by SIGKILL or by closing its input; return its exit status when all is over."""
+        """Kill the process, or close its input. Waits until the process has ended, and returns its exit status."""
         if kill:
             self._popen.kill()
         assert self._popen.stdin is not None and self._popen.stdout is not None
         try:
             self._popen.stdin.close()
         except OSError:
-            pass  # what was not read any more
+            pass  # there is unsent data, which is lost
         try:
             status = self._popen.wait(30)
         except subprocess.TimeoutExpired:
@@ -164,7 +164,7 @@ class _Child:
 
 
 class Process:
-    """One node in a process of its own; it can be ended and started again, and keeps its directory."""
+    """One node in a process of its own. It can be ended and restarted, and keeps its directory."""
 
     def __init__(
         self,
@@ -177,12 +177,12 @@ class Process:
         timeout: float = 10.0,
         on_open: Sequence[Sequence[Any]] = (),
     ) -> None:
-        """`via` says which address to dial instead of a peer's (a proxy's); `on_open`, which functions each process
-        calls with its dict once it is open: module, name, further arguments."""
+        """`via` maps the addresses of peers to those that are dialled instead (proxies). `on_open` lists functions that
+        each process calls with its dict once it is open: module, name, further arguments."""
         self.path = path
         self.address = address
         self.tree = ROOT
-        """The sources that it runs, from the next start on."""
+        """The source tree that the process runs from its next start on."""
         self._config = {
             "path": str(path), "address": address, "peers": list(peers), "via": via or {}, "options": options or {},
             "timeout": timeout, "join": None, "on_open": on_open,
@@ -191,15 +191,16 @@ class Process:
         self.paused = False
 
     def known_as(self, address: str, peers: list[str]) -> None:
-        """From now on it is started with this address and these peers."""
+        """Use this address and these peers from the next start on."""
         self._config |= {"address": address, "peers": peers}
 
     def join(self, member: str) -> None:
-        """From now on it is started to join the cluster of this member."""
+        """Join the cluster of this member at the next start."""
         self._config |= {"join": member, "peers": []}
 
     def start(self, *, cut: list[str] | None = None, wait: bool = True) -> Process:
-        """Start it. `cut`: see `Scissors`, from the very beginning. Raises `Refused` if the dict can't be opened."""
+        """Start the process. `cut` has the steps for `Scissors`, from the very beginning. Raises `Refused` if the dict
+        can't be opened."""
         assert self._child is None
         self._child = _Child("node", json.dumps({**self._config, "cut": cut}), tree=self.tree)
         if wait:
@@ -215,16 +216,16 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Of the process; 0 if there is none."""
+        """The process id, or 0 if there is no process."""
         return 0 if self._child is None else self._child.pid
 
     def wait_open(self) -> None:
-        """Wait until the dict is open, if there is a process: Python takes a while to start on a busy machine."""
+        """Wait until the dict is open, if the process was started. On a busy machine, Python takes a while to start."""
         if self._child is not None:
             self._child.greeting.result(120)
 
     def submit(self, kind: str, *args: Any, **kwargs: Any) -> Future[Answer]:
-        """Have an operation done, without waiting for it."""
+        """Start an operation, without waiting for it."""
         child = self._child
         if child is None:
             never: Future[Answer] = Future()
@@ -233,7 +234,7 @@ class Process:
         return child.submit(kind, *args, **kwargs)
 
     def call(self, kind: str, *args: Any, **kwargs: Any) -> Answer:
-        """Do an operation; whatever happens is in the answer."""
+        """Do an operation, and return its answer, which may be an error."""
         return self.submit(kind, *args, **kwargs).result(90)
 
     def do(self, kind: str, *args: Any, **kwargs: Any) -> Any:
@@ -246,11 +247,11 @@ class Process:
         return dict(answer.value) if answer.ok else {}
 
     def snapshot(self) -> dict[Any, Any]:
-        """This node's copy, in its order."""
+        """Return this node's copy, in its order."""
         return {key: value for key, value in self.do("snapshot")}  # noqa: C416 -- from lists
 
     def pause(self) -> None:
-        """SIGSTOP; returns when it stands still."""
+        """Send SIGSTOP, and wait until the process has stopped."""
         assert self._child is not None
         stop(self._child.pid)
         self.paused = True
@@ -261,12 +262,12 @@ class Process:
         self.paused = False
 
     def wait_dead(self, timeout: float = 30.0) -> None:
-        """Wait until the process has ended by itself."""
+        """Wait until the process has exited by itself."""
         wait_until(lambda: not self.alive, f"{self.path} has ended", timeout)
         self.close()
 
     def kill(self) -> None:
-        """SIGKILL; returns when it is dead."""
+        """Kill the process with SIGKILL, and wait until it has ended."""
         self._end(kill=True)
 
     def close(self) -> int | None:
@@ -279,10 +280,10 @@ class Process:
 
 
 class Network:
-    """A proxy for each pair of nodes, in a process of its own, which can hold up each direction by itself."""
+    """A process with a proxy for each pair of nodes. It can block each direction separately."""
 
     def __init__(self, count: int) -> None:
-        """For so many nodes, at `addresses`."""
+        """Create the proxies for `count` nodes at `addresses`."""
         self.addresses = own_addresses(count)
         pairs = [(caller, called) for caller in self.addresses for called in self.addresses if caller != called]
         fronts = own_addresses(len(pairs))
@@ -293,11 +294,11 @@ class Network:
         assert self._child.greeting.result(30) == {"ready": True}
 
     def via(self, caller: str) -> dict[str, str]:
-        """Where this node reaches the others."""
+        """Return the proxies through which this node reaches the others."""
         return {called: front for (by, called), front in self._via.items() if by == caller}
 
     def hold(self, links: Iterable[tuple[str, str]]) -> None:
-        """From now on nothing gets through on these (from, to), everything on all others."""
+        """Block these links (from, to), and unblock all others."""
         self._child.submit("hold", sorted(links)).result(30).result()
 
     def isolate(self, nodes: set[str], *, incoming: bool = True, outgoing: bool = True) -> None:
@@ -318,14 +319,14 @@ class Network:
 
 
 def stop(pid: int) -> None:
-    """Stop a child of this process by SIGSTOP, and wait until all its threads stand still: until one of them has seen
-    the signal, the others go on."""
+    """Pause a child of this process with SIGSTOP, and wait until all its threads have stopped. Some of them run on for
+    a moment after the signal."""
     os.kill(pid, signal.SIGSTOP)
     os.waitid(os.P_PID, pid, os.WSTOPPED)
 
 
 def own_addresses(count: int) -> list[str]:
-    """Addresses on a loopback host that no other test uses: a node that is down for a while finds its port free."""
+    """Return addresses on a loopback host that no other test uses, so that a node that was down finds its port free."""
     host = ".".join(["127", *(str(random.SystemRandom().randrange(1, 255)) for _ in range(3))])
     return [f"{host}:{port}" for port in range(20_000, 20_000 + count)]
 
@@ -334,7 +335,8 @@ def own_addresses(count: int) -> list[str]:
 def processes(
     root: Path, count: int = 3, *, network: Network | None = None, **arguments: Any
 ) -> Iterator[list[Process]]:
-    """So many nodes, each a process, ready. With a network, they are at its addresses and reach each other by it."""
+    """Start `count` nodes, each as a process, and wait until they are ready. With a network, they use its addresses and
+    proxies."""
     addresses = network.addresses if network else own_addresses(count) if count > 1 else []
     nodes = [
         Process(
@@ -355,7 +357,7 @@ def processes(
 
 
 def start_all(nodes: Iterable[Process]) -> None:
-    """Start those that do not run, all at once, and wait until all are ready."""
+    """Start the nodes that are not running, all at once, and wait until all are ready."""
     nodes = list(nodes)
     for node in nodes:
         if not node.alive:
@@ -368,7 +370,7 @@ def start_all(nodes: Iterable[Process]) -> None:
 
 
 def leader(nodes: Iterable[Process]) -> Process:
-    """The node that all others that run say leads."""
+    """Wait until all running nodes agree on a leader, and return it."""
     found: list[Process] = []
 
     def agreed() -> bool:
@@ -381,7 +383,7 @@ def leader(nodes: Iterable[Process]) -> Process:
 
 
 def equal_copies(nodes: list[Process]) -> dict[Any, Any]:
-    """The dict, once a barrier has passed on every node; fails unless all copies are equal, in order as well."""
+    """Wait for a barrier on every node, and return the dict. Fails unless all copies are equal, including the order."""
     for node in nodes:
         node.do("barrier", timeout=30)
     copies = [list(node.snapshot().items()) for node in nodes]

@@ -1,7 +1,7 @@
-"""The parts of Raft without an engine: a node with a log as figure 7 draws it, and what it says to the others.
+"""The parts of Raft without an engine: a node with a log as in figure 7, and the messages that it sends.
 
-A log is written as the terms of its entries: "1124" has four, the last of term 4. The node is `a`; the first entries of
-its log are on its disk, which is a real store in memory.
+A log is written as the terms of its entries: "1124" has four entries, the last one of term 4. The node is called `a`.
+Its store is a real one, in memory.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import TypeVar
 
 from pysyncobj.node import Node
 
-from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.options import Options
 from replidict.protocol.peer_messages import Entry, Message
@@ -36,7 +35,7 @@ OPTIONS = Options(lease_reads=True)
 TIMEOUT = OPTIONS.election_timeout
 
 FIGURE_7 = "1114455666"
-"""The log of the leader in figure 7, which stands in term 8."""
+"""The log of the leader in figure 7, which is in term 8."""
 
 Received = TypeVar("Received", bound=Message)
 
@@ -46,12 +45,12 @@ def address(name: str) -> str:
 
 
 def entries(log: str, after: int = 0) -> list[Entry]:
-    """The entries of a log, behind the first ones."""
+    """Return the entries of a log, without the first `after` ones."""
     return [Entry(index, int(term), cmd.NO_OP) for index, term in enumerate(log, 1)][after:]
 
 
 class Recorder:
-    """A network that takes everything, and keeps it."""
+    """A network that records the messages instead of sending them."""
 
     certificate_ends = None
     due = float("inf")
@@ -81,27 +80,22 @@ class Recorder:
     def destroy(self) -> None:
         pass
 
-    def abandon(self) -> None:
-        pass
-
 
 class Parts:
-    """The parts of node `a`, each as the engine would make it. Its clock stands still until `now` is set."""
+    """The parts of node `a`, connected as in the engine. The clock stands still until the test sets `now`."""
 
     def __init__(self, store: Store) -> None:
         self.now = 0.0
         self.network = Recorder()
         self.restarts = 0
-        self.state = state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1))
+        self.state = state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"))
         self.outbox = outbox = Outbox(state, self.network)
         self.log = log = ReplicatedLog(state, self.network)
-        self.elections = Elections(state, outbox, log, self._on_role_change)
+        self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.network)
-        background, nowhere = Workers("never started", 1), Path("no directory")
-        self.snapshots = InstallSnapshot(
-            state, outbox, self.elections, LogThrottle("a"), self._restart, background, nowhere
-        )
-        self.digest_comparison = DigestComparison(state, LogThrottle("a"), nowhere, lambda: b"digest")
+        background = Workers("never started", 1)
+        self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart, background)
+        self.digest_comparison = DigestComparison(state, lambda: b"digest")
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)
         self.follower = Follower(
@@ -113,14 +107,8 @@ class Parts:
         )
         log.follow_configuration()
         for peer in state.peers.values():
-            peer.connected, peer.connections = True, 1
-        self.now = 2 * TIMEOUT  # long enough after its start: it has promised nobody its silence
-
-    def _on_role_change(self, before: Role, role: Role) -> None:
-        if role is Role.LEADER:
-            self.replication.start_leading()
-        elif before is Role.LEADER:
-            self.replication.stop_leading()
+            peer.connected, peer.connections, peer.election_timeout = True, 1, TIMEOUT
+        self.now = 2 * TIMEOUT  # a node does not vote in the first election timeout after its start
 
     def _restart(self) -> None:
         self.restarts += 1
@@ -129,25 +117,25 @@ class Parts:
         return self.state.peers[address(name)]
 
     def hear(self, handler: Callable[[Peer, Received], None], name: str, message: Received) -> list[Message]:
-        """Have a message handled, and what it waits for committed; what is said to its sender then."""
+        """Pass a message to its handler and commit to disk. Returns the messages that were sent back."""
         self.network.sent.clear()
         handler(self.peer(name), message)
         self.outbox.commit_and_send()
         return self.said(name)
 
     def said(self, name: str) -> list[Message]:
-        """What was said to a peer."""
+        """Return the messages that were sent to a peer."""
         return [message for receiver, message in self.network.sent if receiver == name]
 
     def lead(self) -> None:
-        """Be elected, in the next term; the entry of its own that the leader begins with is not on disk yet."""
+        """Become the leader of the next term. The first entry of that term is not on disk yet."""
         self.elections._become_candidate(transfer=False)
         if self.state.role is not Role.LEADER:
             self.elections._lead()
         self.network.sent.clear()
 
     def acknowledge(self, **match: int) -> None:
-        """Have peers said to hold the log up to an index."""
+        """Have these peers acknowledge the log up to an index."""
         for name, index in match.items():
             self.peer(name).acknowledged(index)
 
@@ -161,7 +149,7 @@ class Parts:
 def a_node(
     log: str = "", *, term: int = 0, voted_for: str | None = None, committed: int = 0, voters: str = "abc"
 ) -> Iterator[Parts]:
-    """Node `a` of a cluster, as it starts with this on its disk; its term is at least the last entry's."""
+    """Start node `a` of a cluster with this state on its disk. Its term is at least that of its last entry."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     lay_out(connection)
     write_founding_facts(connection, address("a"), founded_by(map(address, voters)))

@@ -1,9 +1,8 @@
-"""Makes what is published, checks it, and tries it: `make release`, or `python -m tests.release`.
+"""Builds the packages of a release, checks them and tests them: `make release`, or `python -m tests.release`.
 
-The sdist, and the wheel from it, are built into `dist/`. The wheel has the files of the package as they are in this
-tree, byte for byte, so what the whole suite shows of the tree goes for the wheel. It is installed for each Python that
-it is for, with the newest allowed versions of what it depends on, and once with the oldest; and a short suite imports
-it from there.
+The sdist is built into `dist/`, and the wheel is built from it. The wheel contains exactly the package's files of this
+tree, so the results of the whole test suite apply to it, too. It is installed for each supported version of Python,
+with the newest allowed dependencies, and once with the oldest. Then a short suite tests the installed package.
 """
 
 from __future__ import annotations
@@ -26,15 +25,16 @@ BIN = Path(sys.executable).parent
 DIST = ROOT / "dist"
 
 SETS = [("3.11", "lowest-direct"), *((f"3.{minor}", "highest") for minor in range(12, 16)), ("3.14t", "highest")]
-"""Each Python with the versions of the dependencies that it is tried with, in the words of `uv`. "t": without the
-GIL."""
+"""The versions of Python to test, and which versions of the dependencies to install, in `uv`'s words. "t" is the build
+without the GIL."""
 
 SUITE = [
     "tests/test_aio.py",
     "tests/test_cluster.py::test_restart_of_all",
     "tests/test_http_serve.py::test_the_exercise",
+    "tests/test_messages.py",
 ]
-"""Nodes that are alone, in a cluster, used by coroutines, and served over HTTP by the command."""
+"""Single nodes, clusters, coroutines, HTTP served by the command, and messages that a node must refuse."""
 
 
 def main() -> int:
@@ -49,7 +49,7 @@ def main() -> int:
 
 
 def run(*command: str | Path) -> None:
-    """Run a command to its end; if it fails, print what it said."""
+    """Run a command. If it fails, print its output and exit."""
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if done.returncode:
         print(done.stdout, file=sys.stderr)
@@ -63,7 +63,7 @@ def sources() -> dict[str, bytes]:
 
 
 def check_wheel(wheel: Path) -> None:
-    """The wheel has the package as it is here, nothing else, and says what it is."""
+    """Check that the wheel has the package as in this tree and nothing else, and the right metadata."""
     with zipfile.ZipFile(wheel) as archive:
         held = {name: archive.read(name) for name in archive.namelist()}
     package = {name: data for name, data in held.items() if not name.split("/")[0].endswith(".dist-info")}
@@ -79,7 +79,7 @@ def check_wheel(wheel: Path) -> None:
 
 
 def check_metadata(said: Message) -> None:
-    """Name, version, license, Python and dependencies are told."""
+    """Check the name, version, license, Python versions and dependencies."""
     version: dict[str, str] = {}
     exec((ROOT / "replidict" / "version.py").read_text(), version)
     assert (said["Name"], said["Version"]) == ("replidict", version["__version__"])
@@ -94,7 +94,7 @@ def check_metadata(said: Message) -> None:
 
 
 def check_sdist(sdist: Path) -> None:
-    """The sdist has what is needed to build, test and read the project, and nothing that git does not know."""
+    """Check that the sdist has what is needed to build, test and read the project, and no files that are not in Git."""
     with tarfile.open(sdist) as archive:
         held = {name.split("/", 1)[1] for name in archive.getnames() if "/" in name}
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
@@ -105,7 +105,8 @@ def check_sdist(sdist: Path) -> None:
 
 
 def attempt(version: str, resolution: str, wheel: Path) -> int:
-    """Install the wheel for a Python, with such versions, and run the short suite; its exit status."""
+    """Install the wheel and its dependencies for a version of Python, and run the short suite. Returns the exit
+    status."""
     python = find_python(version)
     if python is None:
         print(f"skipped: Python {version} is not on this machine")
@@ -137,7 +138,7 @@ def uv(*arguments: str | Path) -> None:
 
 
 def find_python(version: str) -> Path | None:
-    """A Python of this version: this one, one on the path, or one of pyenv's."""
+    """Find a version of Python: the running one, one on the path, or one of pyenv's."""
     pyenv = os.environ.get("PYENV_ROOT", os.path.expanduser("~/.pyenv"))
     candidates = [
         sys.executable,

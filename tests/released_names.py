@@ -1,6 +1,6 @@
-"""Records what programs can rely on in a release: names and arguments, and objects that they may have pickled.
+"""Records what programs can rely on in a release: names and arguments, and pickled objects.
 
-`python -m tests.released_names tests/data/RELEASE` writes both, of the release that is imported.
+`python -m tests.released_names tests/data/RELEASE` writes both, for the release that is imported.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ GIVEN = {
     "Status", "Member", "LockInfo", "Change", "Event", "Entry", "Job", "Backup", "Held", "Lease", "Lock", "Semaphore",
     "Leadership", "Watch", "Transaction", "AsyncDict", "SimulationResult", "Simulated", "Clock",
 }  # fmt: skip
-"""Only this package makes these, so their constructors may change."""
+"""Only the package creates these objects, so the arguments of their constructors may change."""
 
 Kind = inspect.Parameter
 
 
 def listed() -> Iterator[str]:
-    """A line for each name: the name, and behind it the arguments of what can be called."""
+    """Yield a line for each name, with the arguments of functions and classes."""
     for name in (*MODULES, *(f"replidict.contrib.{adapter}" for adapter in ADAPTERS)):
         try:
             module = importlib.import_module(name)
-        except ImportError:  # this release has none
+        except ImportError:  # this release does not have it
             continue
         for public in getattr(module, "__all__", None) or _own_names(module):
             if not inspect.ismodule(found := getattr(module, public)):
@@ -72,7 +72,7 @@ def _of(name: str, found: Any) -> Iterator[str]:
 
 
 def _arguments(function: Any) -> str:
-    """The arguments: `a=` is optional, `*a` may be given by name only, `/a` by position only."""
+    """Format the arguments: `a=` is optional, `*a` is keyword-only, `/a` is positional-only."""
     try:
         given = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):
@@ -112,7 +112,7 @@ def _of_http() -> Iterator[str]:
 
 
 def objects() -> Iterator[Any]:
-    """One of each class whose objects can be pickled."""
+    """Yield an object of each class whose objects can be pickled."""
     import replidict
 
     yield replidict.Versioned({"a": 1}, 7)

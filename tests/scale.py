@@ -1,7 +1,7 @@
-"""What a cluster does far apart, on slow disks, and with many of everything: the figures of docs/scale.md.
+"""Measures clusters with long distances, slow disks, and many members, watches or keys: the figures of docs/scale.md.
 
-`python -m tests.scale ROW` prints one of its tables: `area` and `readers` are simulated (whole nodes
-on a simulated clock, network and disk), `watches` and `keys` are measured on this machine.
+`python -m tests.scale ROW` prints one of the tables. `area` and `readers` are simulated (whole nodes on a simulated
+clock, network and disk). `watches` and `keys` are measured on this machine.
 """
 
 from __future__ import annotations
@@ -31,15 +31,14 @@ from replidict.node.reads import Read
 from replidict.storage import schema
 from replidict.storage.directory import Beginning
 from replidict.testing.simulator import network
-from replidict.testing.simulator.machine import Machine
-from replidict.testing.simulator.simulate import CLUSTER_ID, World
+from replidict.testing.simulator.machine import CLUSTER_ID, Machine, World
 
 VALUE = b"x" * 100
-"""What is written, in all rows."""
+"""The value that all tables use."""
 
 
 class Far(World):
-    """Voters, and readers beside them, with messages that take `round_trip` seconds there and back."""
+    """A simulated cluster of voters and readers. Messages take `round_trip` seconds there and back."""
 
     def __init__(
         self, voters: int, directory: Path, options: Options, *, readers: int = 0, round_trip: float = 0.0005,
@@ -64,7 +63,7 @@ class Far(World):
         self.loop.run_until(self.loop.now + seconds, enough)
 
     def settle(self) -> Machine:
-        """Start all, and wait until somebody leads whom everybody follows, at the newest feature level."""
+        """Start all nodes, and wait until the feature level is the newest. Returns the leader."""
         self.start()
         nodes = [machine.node for machine in self.machines.values()]
         self.pass_time(60, lambda: all(node is not None and node.feature_level.current > 1 for node in nodes))
@@ -80,7 +79,7 @@ class Far(World):
 
 @contextmanager
 def far(voters: int, options: Options | None = None, **more: float) -> Iterator[Far]:
-    """A cluster like this, not started yet."""
+    """Create a simulated cluster, without starting it."""
     base = Path("/dev/shm")
     directory = Path(tempfile.mkdtemp(prefix="replidict-scale-", dir=base if base.is_dir() else None))
     try:
@@ -96,7 +95,7 @@ def far(voters: int, options: Options | None = None, **more: float) -> Iterator[
 
 @dataclass
 class Caller:
-    """One client of one node, which calls again as soon as it is answered."""
+    """A client of one node, which makes the next call as soon as it is answered."""
 
     machine: Machine
     reads: bool = False
@@ -105,7 +104,7 @@ class Caller:
     _began: float = 0.0
 
     def call(self) -> None:
-        """Call, and again when that is answered."""
+        """Make a call, and the next one when it is answered."""
         node = self.machine.node
         if self.stopped or node is None:
             return
@@ -122,7 +121,7 @@ class Caller:
 
 
 def times(world: Far, machine: Machine, seconds: float, *, reads: bool = False) -> list[float]:
-    """How long the calls of one client take that makes one after the other on this machine."""
+    """Have a client make one call after the other on this machine. Returns how long each took."""
     caller = Caller(machine, reads)
     caller.call()
     world.pass_time(seconds)
@@ -132,8 +131,8 @@ def times(world: Far, machine: Machine, seconds: float, *, reads: bool = False) 
 
 
 def outage(world: Far, *, silently: bool) -> float:
-    """The leader's process is killed, or its machine loses its power: how long it takes until a write that another
-    node was asked for at that moment is acknowledged."""
+    """Kill the leader's process or, if `silently`, cut the power of its machine. Returns how long a write takes that
+    begins on another node at that moment."""
     leader = world.leader
     assert leader is not None
     other = next(machine for machine in world.machines.values() if machine is not leader)
@@ -165,13 +164,13 @@ def table(titles: str, rows: Iterator[list[object]]) -> None:
 
 
 def patient(round_trip: float) -> Options:
-    """Options for nodes that far apart: see docs/scale.md."""
+    """Return options that suit this round trip; see docs/scale.md."""
     heartbeat = max(0.1, round_trip)
     return Options(heartbeat=heartbeat, election_timeout=max(0.5, 5 * heartbeat))
 
 
 def area(voters: int, round_trip: float, minutes: float = 5, outages: int = 10) -> list[object]:
-    """A row of the table for nodes far apart."""
+    """Return a row of the table for long distances."""
     options = patient(round_trip)
     with far(voters, options, round_trip=round_trip) as world:
         leader = world.settle()
@@ -192,7 +191,7 @@ def area(voters: int, round_trip: float, minutes: float = 5, outages: int = 10) 
 
 
 def readers(number: int, seconds: float = 10) -> list[object]:
-    """A row of the table for read replicas: three voters, and so many members without a vote."""
+    """Return a row of the table for read replicas: three voters, and `number` members without a vote."""
     with far(3, readers=number) as world:
         leader = world.settle()
         spent = [0.0]
@@ -221,7 +220,8 @@ def readers(number: int, seconds: float = 10) -> list[object]:
 
 
 def watches(number: int, writes: int = 2_000) -> list[object]:
-    """A row of the table for watches: so many of a single key each in one process, then so many of everything."""
+    """Return a row of the table for watches in one process: first `number` watches of a single key each, then as many
+    watches of all keys."""
     with (
         tempfile.TemporaryDirectory() as directory,
         ReplicatedDict[str, bytes](Path(directory) / "d", options=Options(durability="process")) as d,
@@ -248,8 +248,8 @@ def watches(number: int, writes: int = 2_000) -> list[object]:
 
 
 def _write_time(d: ReplicatedDict[str, bytes], writes: int) -> float:
-    """The processor's time that a write takes, with all that it has to tell: the best of ten series, for others want
-    the processor, too."""
+    """Return the CPU time of a write, including that for watches. It is the best of ten series, because other processes
+    use the processor, too."""
     took = []
     for _ in range(10):
         began = time.process_time()
@@ -264,13 +264,13 @@ def _micro(seconds: float) -> str:
 
 
 def _resident() -> int:
-    """Bytes of memory of this process."""
+    """Return the memory that this process uses, in bytes."""
     pages = Path("/proc/self/statm").read_text().split()[1]
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
 
 def keys(number: int) -> list[object]:
-    """A row of the table for keys: `key/0000007` and so on with values of 100 bytes, in one node."""
+    """Return a row of the table for keys. A node has keys like `key/0000007`, with values of 100 bytes."""
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory) / "d"
         with ReplicatedDict[str, bytes](path, timeout=600) as d:
@@ -308,7 +308,7 @@ ROWS: dict[str, tuple[str, Callable[[], Iterator[list[object]]]]] = {
         lambda: map(keys, (100_000, 1_000_000)),
     ),
 }  # fmt: skip
-"""The tables, by name: their titles, and their rows."""
+"""The tables by name: their column titles and their rows."""
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -1,4 +1,4 @@
-"""`replidict serve` as processes of their own, and curl."""
+"""Runs `replidict serve` and curl as processes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from tests.clusters import wait_until
 
 ROOT = Path(__file__).parent.parent
 COMMAND = str(Path(sys.executable).with_name("replidict"))
-"""The command as it is installed."""
+"""The installed command."""
 
 
 class Serve:
-    """One node: a command line that can be started again and again, in a directory, with its log in a file."""
+    """A node: a command that can be started repeatedly, in a directory, with its log in a file."""
 
     def __init__(self, root: Path, name: str, *arguments: str, environment: dict[str, str] | None = None) -> None:
         self.name = name
@@ -30,11 +30,11 @@ class Serve:
 
     @property
     def log(self) -> str:
-        """All it has said, over all starts."""
+        """What it has logged, in all its runs."""
         return (self._root / f"{self.name}.log").read_text()
 
     def start(self) -> None:
-        """Start it, and wait until it says that it serves."""
+        """Start the command, and wait until it serves HTTP."""
         with (self._root / f"{self.name}.log").open("ab") as log:
             starts = self.log.count("HTTP on ")
             self._process = subprocess.Popen(
@@ -53,20 +53,20 @@ class Serve:
         return self._process.pid
 
     def end(self, number: signal.Signals) -> int:
-        """Send it a signal; its exit status once it has ended."""
+        """Send a signal, and wait until the process has ended. Returns its exit status."""
         assert self._process is not None
         self._process.send_signal(number)
         return self.ended()
 
     def ended(self) -> int:
-        """Its exit status, once it has ended by itself."""
+        """Wait until the process has exited by itself. Returns its exit status."""
         assert self._process is not None
         exit_status = self._process.wait(60)
         self._process = None
         return exit_status
 
     def run(self) -> tuple[int, str]:
-        """Run it to its end, which comes at once; exit status and output."""
+        """Run a command that exits at once. Returns its exit status and output."""
         done = subprocess.run(
             self._command,
             cwd=self._root,
@@ -85,24 +85,24 @@ class Serve:
 
 
 def environment(more: dict[str, str]) -> dict[str, str]:
-    """The environment without anything that would be a setting."""
+    """Return the environment variables without those of replidict, plus `more`."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("REPLIDICT_")}
     return kept | {"PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error"} | more
 
 
 def curl(*arguments: str) -> str:
-    """What curl prints, given these arguments."""
+    """Run curl. Returns its output."""
     done = subprocess.run(["curl", "-sS", *arguments], capture_output=True, text=True, timeout=120, check=False)
     return done.stdout + done.stderr
 
 
 def code(*arguments: str) -> int:
-    """The status of the answer that curl gets; 0 if there is none."""
-    return int(curl("-o", os.devnull, "-w", "%{http_code}", *arguments)[:3])  # an error of curl may follow
+    """Return the status of the HTTP response that curl gets, or 0 if there is none."""
+    return int(curl("-o", os.devnull, "-w", "%{http_code}", *arguments)[:3])  # curl may print an error after it
 
 
 def status(url: str) -> dict[str, object]:
-    """/status of the node there; empty if it does not answer."""
+    """Return a node's `/status`, or an empty dict if it does not answer."""
     try:
         return dict(json.loads(curl(f"{url}/status")))
     except ValueError:
@@ -111,7 +111,7 @@ def status(url: str) -> dict[str, object]:
 
 @contextmanager
 def all_closed(nodes: list[Serve]) -> Iterator[None]:
-    """At the end none of them runs."""
+    """Kill these nodes at the end."""
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Processes that share one dict: each does what its test tells it, one call after the other."""
+"""Processes that share one dict. Each makes the calls that the test sends it."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from tests.clusters import Dict, wait_until
 
 QUICK = Options(durability="process")
 WITHIN = 30.0
-"""Seconds for what takes a moment on a machine that has nothing else to do."""
+"""How long to wait for something that takes a moment on an idle machine, in seconds."""
 
 
 @pytest.fixture(scope="module", autouse=True)
 def helpers_of_multiprocessing() -> None:
-    """They are started once, and live as long as the interpreter."""
+    """Start the helper processes of `multiprocessing`, which live as long as the interpreter."""
     multiprocessing.resource_tracker.ensure_running()
     multiprocessing.forkserver.ensure_running()
 
 
 def opened(path: Path, **how: Any) -> Dict:
-    """A dict that this process shares with others."""
+    """Open a dict that this process shares with others."""
     return ReplicatedDict[Any, Any](path, **{"share": True, "options": QUICK, **how})
 
 
@@ -52,16 +52,15 @@ class Worker:
 
     @property
     def pid(self) -> int:
-        """Its number."""
         assert self._process.pid is not None
         return int(self._process.pid)
 
     def begin(self, work: Callable[..., object], *arguments: object) -> None:
-        """Have it call `work(d, *arguments)`."""
+        """Start `work(d, *arguments)` in the process."""
         self._pipe.send((work, arguments))
 
     def end(self) -> Any:
-        """What that gave. Raises what it raised."""
+        """Return the result of what was started, or raise its error."""
         assert self._pipe.poll(WITHIN), "the worker does not answer"
         ended, result = self._pipe.recv()
         if not ended:
@@ -69,17 +68,17 @@ class Worker:
         return result
 
     def do(self, work: Callable[..., object], *arguments: object) -> Any:
-        """Have it call that, and wait for what it gives."""
+        """Run `work(d, *arguments)` in the process, and return the result."""
         self.begin(work, *arguments)
         return self.end()
 
     def kill(self) -> None:
-        """End it as `kill -9` does."""
+        """Kill the process with SIGKILL."""
         os.kill(self.pid, signal.SIGKILL)
         self._process.join(WITHIN)
 
     def leave(self) -> None:
-        """Have it close its dict and exit."""
+        """Have the process close its dict and exit."""
         if self._left:
             return
         self._left = True
@@ -100,7 +99,7 @@ class Worker:
 def _serve(pipe: Connection, path: Path, how: dict[str, Any]) -> None:
     try:
         shared = opened(path, **how)
-    except BaseException as error:  # noqa: BLE001 -- told to the test
+    except BaseException as error:  # noqa: BLE001 -- reported to the test
         pipe.send((False, _plain(error)))
         return
     with shared as d:
@@ -109,7 +108,7 @@ def _serve(pipe: Connection, path: Path, how: dict[str, Any]) -> None:
             work, arguments = asked
             try:
                 pipe.send((True, work(d, *arguments)))
-            except BaseException as error:  # noqa: BLE001 -- told to the test
+            except BaseException as error:  # noqa: BLE001 -- reported to the test
                 traceback.print_exc()
                 pipe.send((False, _plain(error)))
 
@@ -121,7 +120,7 @@ def _plain(error: BaseException) -> BaseException:
 
 @contextmanager
 def workers(path: Path, *methods: str, **how: Any) -> Iterator[list[Worker]]:
-    """Processes that share the dict at `path`, started one after the other."""
+    """Start processes that share the dict at `path`, one after the other."""
     started: list[Worker] = []
     try:
         for method in methods:
@@ -137,12 +136,12 @@ _watches: list[Any] = []
 
 
 def begin_watch(d: Dict) -> None:
-    """Watch all keys from now on."""
+    """Start a watch of all keys."""
     _watches.append(d.watch())
 
 
 def told(d: Dict) -> int | str:
-    """How many changes that watch is told; or why not."""
+    """Return how many changes that watch has, or the name of its error."""
     with _watches.pop() as watch:
         try:
             return sum(1 for _ in iter(lambda: watch.next(1.0), None))
@@ -151,17 +150,18 @@ def told(d: Dict) -> int | str:
 
 
 def role(d: Dict) -> str | None:
-    """Does it run the node?"""
+    """Return whether this process is the host of the dict or attached to it."""
     return d.status().sharing
 
 
 def attached(d: Dict) -> tuple[int, ...]:
-    """Who else uses the node?"""
+    """Return the other processes that use the node."""
     return d.status().attached
 
 
 def count(d: Dict, key: str, times: int) -> list[int]:
-    """Increment, and see that each is here when it returns and nothing goes back."""
+    """Increment a key `times` times. After each, check that this process already reads the new value, or a higher
+    one."""
     sums = []
     for _ in range(times):
         sums.append(int(d.increment(key, timeout=20.0)))
@@ -171,7 +171,7 @@ def count(d: Dict, key: str, times: int) -> list[int]:
 
 
 def running(path: Path) -> int:
-    """The process that runs the node of a directory; 0: none."""
+    """Return the id of the process that runs the node of a directory, or 0 if there is none."""
     try:
         with unix.call(path) as sock:
             return unix.peer_of(sock)[1] or 0
@@ -180,14 +180,14 @@ def running(path: Path) -> int:
 
 
 def kill_node(path: Path) -> int:
-    """End the process of the node as `kill -9` does; returns which it was."""
+    """Kill the process of the node with SIGKILL. Returns its id."""
     killed: list[int] = []
 
     def kill() -> bool:
         pid = running(path)
         assert pid != os.getpid()
         if pid:
-            with suppress(ProcessLookupError):  # it was dying already, and answered once more
+            with suppress(ProcessLookupError):  # it was killed before, but still answered
                 os.kill(pid, signal.SIGKILL)
                 killed.append(pid)
         return bool(killed)
@@ -197,7 +197,7 @@ def kill_node(path: Path) -> int:
 
 
 def node_processes(path: Path) -> list[int]:
-    """All node processes of a directory, also those that don't listen."""
+    """Return all node processes of a directory, including those that don't listen."""
     found = []
     for each in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -210,7 +210,7 @@ def node_processes(path: Path) -> list[int]:
 
 
 def is_free(path: Path) -> bool:
-    """Whether no process, no lock and no socket is left of a shared dict."""
+    """Whether a shared dict has left no process, lock or socket behind."""
     try:
         Directory(path).close()
     except InUseError:
@@ -219,7 +219,7 @@ def is_free(path: Path) -> bool:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether there is this process, and it has not ended."""
+    """Whether this process exists and has not ended."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -228,7 +228,7 @@ def is_alive(pid: int) -> bool:
 
 @contextmanager
 def served(path: Path, **how: Any) -> Iterator[Dict]:
-    """A dict whose node is in this process, where a test can look into it, and serves other processes as well."""
+    """Open a dict whose node is in this process, where the test can inspect it. Other processes can attach to it."""
     with opened(path, share=False, **how) as d:
         let_attach(d)
         yield d

@@ -1,6 +1,6 @@
-"""Programs for `replidict.testing.simulate`, right ones and wrong ones.
+"""Programs for `replidict.testing.simulate`, correct ones and faulty ones.
 
-`python -m tests.simulated_programs --seeds 200` runs the right ones, none of which may fail.
+`python -m tests.simulated_programs --seeds 200` runs the correct ones, none of which may fail.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from replidict.testing import SimulationFailed, simulate
 
 
 class Counting:
-    """Programs on all nodes count up; what was acknowledged is to be counted."""
+    """Programs on all nodes increment a number, which must include all acknowledged increments."""
 
     def __init__(self, count: Callable[[Any], Any]) -> None:
         self._count = count
@@ -38,7 +38,7 @@ class Counting:
 
 
 async def read_and_write(d: Any) -> None:
-    """Loses what others write between the two."""
+    """Loses what others write between the read and the write."""
     n = await d.get("n", 0, linearizable=True)
     await d.set("n", n + 1)
 
@@ -70,7 +70,8 @@ async def by_comparison(d: Any) -> None:
 
 
 class Exclusion:
-    """Programs that are to be alone; who is inside finds out whether somebody else believes to be."""
+    """Programs of which only one may be inside at a time. Each checks whether another one believes that it is inside,
+    too."""
 
     def __init__(self) -> None:
         self.inside: dict[object, Callable[[], object]] = {}
@@ -93,7 +94,7 @@ def believes(check: Callable[[], object]) -> bool:
 
 
 class LockOfAdd(Exclusion):
-    """A lock made of a key with a ttl, which nobody renews: it goes while its holder is held up."""
+    """A lock made of a key with a ttl that nobody renews. It expires if its holder is held up."""
 
     async def __call__(self, d: Any, node: int, random: random.Random) -> None:
         while True:
@@ -109,7 +110,7 @@ class LockOfAdd(Exclusion):
 
 
 class LockOfOurs(Exclusion):
-    """The lock that there is; what it protects is written with its token."""
+    """The lock that replidict provides. What it protects is written with its token."""
 
     async def __call__(self, d: Any, node: int, random: random.Random) -> None:
         while True:
@@ -128,7 +129,8 @@ class LockOfOurs(Exclusion):
 
 
 class Work:
-    """Programs that put jobs, and workers that fail, take too long or die; results are committed with the jobs."""
+    """Programs that put jobs into a queue, and workers that fail, take too long or die. A result is committed together
+    with its job."""
 
     def __init__(self) -> None:
         self.put: set[str] = set()
@@ -195,7 +197,8 @@ class History:
 
 
 class Windows(Exclusion):
-    """A counter with a ttl, as for a rate limit: the caller that gets 1 begins a new window, alone."""
+    """A counter with a ttl, as for a rate limit. The caller that gets 1 begins a new window, which no other one may
+    overlap."""
 
     async def __call__(self, d: Any, node: int, random: random.Random) -> None:
         clock = asyncio.get_running_loop().time
@@ -225,11 +228,11 @@ RIGHT: dict[str, Callable[[int], object]] = {
     "stream": lambda seed: simulate(history := History(), seed=seed, check=history.check),
     "window": lambda seed: simulate(Windows(), seed=seed),
 }
-"""Programs that hold what they promise, whatever the seed brings."""
+"""Correct programs, which must not fail with any seed."""
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run the right programs, and say what failed. Returns the exit status."""
+    """Run the correct programs, and print failures. Returns the exit status."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulated_programs", description=__doc__)
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds to run each program with")
     parser.add_argument("--start", type=int, default=0, help="the first seed")

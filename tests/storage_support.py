@@ -1,4 +1,4 @@
-"""A store with a state machine over it, driven by hand: what a node does with its disk, without the node."""
+"""A store and a state machine without a node. Tests use them step by step, as a node would."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ FRAME = 24 + 4096  # bytes of a frame in the write-ahead log
 
 
 class Rig:
-    """One node's disk and state. Every entry counts as committed as soon as it is durable."""
+    """The disk and the state of one node. Entries count as committed as soon as they are durable."""
 
     def __init__(
         self,
@@ -87,12 +87,13 @@ class Rig:
         self.close_files()
 
     def crash(self) -> None:
-        """Let go of the files without anything being written."""
+        """Close the files without writing anything."""
         self.connection.close()
         self.close_files()
 
     def append(self, *operations: cmd.Operation, term: int = 1) -> list[Entry]:
-        """Add an entry to the log, not yet durable. First do what a node does once it has answered its callers."""
+        """Append an entry to the log, without making it durable. Before that, update the state table, as a node does
+        after it has answered its callers."""
         self.store.update_table()
         if term > self.store.term:
             self.store.set_vote(term, None)
@@ -113,13 +114,13 @@ class Rig:
             self.store.record(entry.term, self.machine.take_changes())
 
     def perform(self, *operations: cmd.Operation, term: int = 1) -> None:
-        """Append, commit and apply: what was acknowledged when this returns."""
+        """Append, commit and apply. When this returns, the operations are acknowledged."""
         entries = self.append(*operations, term=term)
         self.store.commit()
         self.apply(entries)
 
     def perform_alone(self, command: cmd.Command) -> None:
-        """The same with a command that is an entry by itself."""
+        """Like `perform`, for a command that is an entry by itself."""
         if not self.store.term:
             self.store.set_vote(1, None)
         entry = Entry(self.log.last_index + 1, self.store.term, cmd.encode(command))
@@ -131,21 +132,21 @@ class Rig:
         self.perform(cmd.Put(encode_key(key), encode(value)))
 
     def put_many(self, key: str, count: int, value: Any = 0) -> list[Entry]:
-        """So many entries in one commit, then applied one by one."""
+        """Commit `count` writes at once, then apply them one by one."""
         entries = [entry for _ in range(count) for entry in self.append(put(key, value))]
         self.store.commit()
         self.apply(entries)
         return entries
 
     def wal(self) -> bytes:
-        """The write-ahead log as it is now."""
+        """Return the current write-ahead log."""
         return Path(f"{self.file}-wal").read_bytes()
 
     def content(self) -> dict[Any, Any]:
         return {key: DEFAULT_CODEC.decode(item.value) for key, item in self.machine.items.items()}
 
     def everything(self) -> tuple[Any, ...]:
-        """All that must not change by itself."""
+        """Return all state that a restart must not change."""
         entries = self.log.entries_from(self.log.start.index + 1, 1 << 62)
         while entries and entries[-1].index < self.log.last_index:
             entries += self.log.entries_from(entries[-1].index + 1, 1 << 62)
@@ -176,13 +177,13 @@ def put(key: str, value: Any) -> cmd.Put:
 
 
 def raised(one: Rig, level: int = 2) -> Rig:
-    """Raise the feature level. From 2 on, large values are stored apart."""
+    """Raise the feature level. From level 2 on, large values are stored separately."""
     one.perform_alone(cmd.RaiseLevel(level))
     return one
 
 
 def image(source: Path, target: Path, *, mark: bool = True) -> Path:
-    """What is on disk at this moment: the file, its write-ahead log and the mark, in a directory of their own."""
+    """Copy what is on disk at this moment into another directory: the database, its write-ahead log and the mark."""
     shutil.rmtree(target, ignore_errors=True)
     target.mkdir(parents=True)
     for name in (FILE_NAME, f"{FILE_NAME}-wal", *(["mark"] if mark else [])):
@@ -192,7 +193,7 @@ def image(source: Path, target: Path, *, mark: bool = True) -> Path:
 
 
 class Failing:
-    """A connection on which a chosen statement fails, as it does when the disk does."""
+    """A connection on which a chosen statement fails, as on a broken disk."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -213,7 +214,8 @@ class Failing:
 
 
 def verdict(path: Path, expected: tuple[Any, ...]) -> str:
-    """Open a node: "whole" if all is there, else the reason why it was refused, which must say where and what to do."""
+    """Open a node. Returns "whole" if everything is there. Otherwise returns the error, which must name the file and
+    say what to do."""
     try:
         opened = Rig(path, log_retain=100)
     except StorageError as error:
@@ -244,7 +246,7 @@ def what_inspect_says(path: Path) -> str:
 
 
 def written(wal: bytes) -> bytes:
-    """The log without the zeros behind it: its header, and the frames that belong to it."""
+    """Return the header of a write-ahead log and the frames that belong to it, without what follows them."""
     end = 32
     while wal[16:24] != bytes(8) and wal[end + 8 : end + 16] == wal[16:24]:
         end += FRAME
@@ -261,14 +263,14 @@ def flip(file: Path, offset: int, bit: int) -> None:
 
 @contextmanager
 def in_memory() -> Iterator[Path]:
-    """A directory in memory, if there can be one: for hundreds of files of which none has to outlive the test."""
+    """Create a directory in memory, if possible, for tests that write hundreds of files."""
     with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as made:
         yield Path(made)
 
 
 @contextmanager
 def small_disk(path: Path, size: str) -> Iterator[None]:
-    """A disk of its own, mounted at the path."""
+    """Mount a disk of this size at `path`."""
     if sys.platform == "win32":
         pytest.skip("no disk of a given size can be mounted")
     path.mkdir()

@@ -1,4 +1,5 @@
-"""The dict for coroutines: what it gives, that it needs no threads, and what becomes of calls whose loop ends."""
+"""The dict for coroutines: its methods, its use of event loops instead of threads, and calls whose event loop has
+ended."""
 
 from __future__ import annotations
 
@@ -44,10 +45,10 @@ def d(tmp_path: Path) -> Iterator[Dict]:
 
 @pytest.fixture(autouse=True)
 def nothing_said(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """All that runs here does so in asyncio's debug mode, and asyncio has nothing to say about it."""
+    """Check that asyncio logs nothing. All tests here run in its debug mode."""
     yield
     said = [record.getMessage() for record in caplog.records if record.name == "asyncio"]
-    assert not [text for text in said if "took" not in text]  # that a machine is busy is nobody's fault
+    assert not [text for text in said if "took" not in text]  # ignore slow callbacks: the machine may be busy
 
 
 def run(main: Coroutine[Any, Any, Any]) -> Any:
@@ -115,19 +116,21 @@ OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
     ("clear", (), {}),
     ("popitem", (), {}),
 ]
-"""Calls in order: method, arguments."""
+"""Calls, in order: method, positional arguments, keyword arguments."""
 
 
 def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
-    """Each method gives the same result, or raises the same error with the same text."""
+    """Each method gives the same result as that of `ReplicatedDict`, or raises the same error with the same text."""
 
     def outcome(call: Callable[[], Any]) -> object:
         try:
             found = call()
-        except Exception as error:  # noqa: BLE001 -- whatever it is
+        except Exception as error:  # noqa: BLE001 -- errors of any type are compared
             return type(error), str(error)
         if isinstance(found, tuple) and found and isinstance(found[0], Member):
-            return tuple(replace(member, digest="", digest_index=0) for member in found)  # made now and then
+            return tuple(
+                replace(member, digest="", digest_index=0) for member in found
+            )  # digests are only made now and then
         return found
 
     async def call(a: Async, name: str, args: Any, kwargs: Any) -> Any:
@@ -148,7 +151,7 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
 
 
 def test_no_method_is_missing() -> None:
-    """All that `ReplicatedDict` has is there, with the same parameters; what may wait is a coroutine."""
+    """`AsyncDict` has the methods of `ReplicatedDict`, with the same parameters. Those that may wait are coroutines."""
     without = {"aio", "attach", "copy", "restore", "submit"}
     plain = {
         "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "revision", "run_as_leader", "scan",
@@ -167,7 +170,7 @@ def test_no_method_is_missing() -> None:
 
 
 def test_reads_of_memory_need_no_await(d: Dict) -> None:
-    """Plain reads are those of the dict, `d.aio` is always the same object, and `sync` is the dict."""
+    """Plain reads are those of the dict. `d.aio` is always the same object, and `sync` is the dict."""
     d.update({"a": 1, "b": 2})
     a = d.aio
     assert a is d.aio and a.sync is d
@@ -181,7 +184,7 @@ def test_reads_of_memory_need_no_await(d: Dict) -> None:
 
 
 def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> None:
-    """`aio.open` opens and closes in the background, and raises what `ReplicatedDict` does."""
+    """`aio.open` opens and closes the dict in the background, and raises the same errors as `ReplicatedDict`."""
 
     async def main() -> None:
         async with aio.open(tmp_path / "d", timeout=60.0) as a:
@@ -197,13 +200,13 @@ def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> None:
 
 
 def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loop is woken once for all that a step of the node answers, and no thread was started."""
+    """An event loop is woken once for all answers of a step of the node, and no thread is started."""
     node, a = d._host.node, d.aio
     gate = threading.Event()
     woken: list[int] = []
 
     async def main() -> None:
-        await a.set("x", 0)  # the session is open
+        await a.set("x", 0)  # opens the session
         await a.barrier()
         loop = asyncio.get_running_loop()
         [inbox] = a._calls._inboxes.values()
@@ -226,8 +229,24 @@ def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatc
     run(main())
 
 
+def test_a_large_value_for_many_callers(d: Dict) -> None:
+    """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
+    d["large"], gate, proposals = bytes(600_000), threading.Event(), d._host.node.proposals
+
+    async def main() -> None:
+        before = proposals._sequence
+        d._host.node.call(gate.wait)
+        calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
+        await asyncio.sleep(0)
+        gate.set()
+        assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
+        assert proposals._sequence - before >= 10
+
+    run(main())
+
+
 def test_any_number_of_loops(d: Dict) -> None:
-    """Loops in several threads use one dict at the same time, and none of them is kept after its end."""
+    """Event loops in several threads can use one dict at the same time, and the dict forgets loops that have ended."""
     a = d.aio
 
     async def write(name: str) -> None:
@@ -238,12 +257,17 @@ def test_any_number_of_loops(d: Dict) -> None:
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda name: run(write(name)), "abcd"))
     assert len(d) == 200
-    gc.collect()
-    assert len(a._calls._inboxes) == 0
+
+    def forgotten() -> bool:
+        gc.collect()
+        return len(a._calls._inboxes) == 0
+
+    wait_until(forgotten, "the node's thread has finished its last step")
 
 
 def test_a_loop_that_is_closed_with_calls_under_way(d: Dict) -> None:
-    """What was under way in a loop that is just closed leaves no lock, no waiter and no watch, and harms nobody."""
+    """If an event loop is closed while calls are in flight, they leave no lock, waiter or watch behind, and other
+    callers are not affected."""
     a = d.aio
     gate = threading.Event()
 
@@ -267,7 +291,7 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict) -> None:
     gate.set()
     d["w"] = 1
     for task in tasks:
-        task._log_destroy_pending = False  # type: ignore[attr-defined]  # of the test, and not of what is tested
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # the test leaves them pending
     del tasks, task
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -278,8 +302,8 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict) -> None:
 
 
 def test_there_is_no_leader(tmp_path: Path) -> None:
-    """What can't be done in time says so, as for threads. A write that was cancelled is not taken back, but is given up
-    when its time is over."""
+    """Without a leader, calls raise the same errors as for threads when their timeout has expired. A cancelled write
+    may still be applied, until its timeout expires."""
     addresses = free_addresses(2)
 
     async def main(a: Async) -> None:
@@ -287,6 +311,8 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
             await a.set("x", 1, timeout=0.05)
         with pytest.raises(ReadTimeout, match=r"within 0\.05 s"):
             await a.get("x", linearizable=True, timeout=0.05)
+        with pytest.raises(ReadTimeout, match="no time was left to ask a majority"):
+            await a.get("x", linearizable=True, timeout=0)
         assert not await a.wait_ready(0.05)
         assert not await a.lock("l").acquire(timeout=0.05)
         with pytest.raises(LockTimeout, match="no majority"):
@@ -312,7 +338,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
 
 
 def test_closed_while_something_is_awaited(tmp_path: Path) -> None:
-    """Everybody who waits when the dict is closed gets `ClosedError`, and iteration ends with it."""
+    """When the dict is closed, all calls and iterations that wait raise `ClosedError`."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         a = d.aio
 
@@ -346,7 +372,8 @@ def test_closed_while_something_is_awaited(tmp_path: Path) -> None:
 
 
 def test_locks(d: Dict) -> None:
-    """One task at a time holds a lock, in order, also through one object; who lost it hears so; permits are counted."""
+    """One task at a time holds a lock, in the order of the requests, even if all use the same lock object. A task that
+    has lost its lock gets `LockLost`. A semaphore never grants more permits than it has."""
     a = d.aio
     inside: list[int] = []
 
@@ -377,7 +404,8 @@ def test_locks(d: Dict) -> None:
 
 
 def test_watching(tmp_path: Path) -> None:
-    """A watch tells each change once, in order; begins with a state if it is to; and says what it has lost."""
+    """A watch reports each change once, in order. It can begin with a snapshot, and raises `HistoryLost` if it has
+    missed changes."""
 
     async def main(a: Async) -> None:
         await a.set("x", 0)
@@ -409,7 +437,7 @@ def test_watching(tmp_path: Path) -> None:
 
 
 def test_who_reads_much_lets_others_go_on(d: Dict) -> None:
-    """A task that goes through many changes which are there already does not keep the loop from other tasks."""
+    """A task that reads many changes, all available already, lets other tasks of its event loop run in between."""
 
     async def main(a: Async) -> None:
         async with a.watch() as watch:
@@ -432,7 +460,8 @@ def test_who_reads_much_lets_others_go_on(d: Dict) -> None:
 
 
 def test_transactions(d: Dict) -> None:
-    """Bodies that others get in the way of run again, or say so; their writes are applied once and all at once."""
+    """A transaction that conflicts with another write runs again, or raises `TransactionConflict`. Its writes are
+    applied once, and all at the same time."""
 
     async def main(a: Async) -> None:
         await a.update({"a": 100, "b": 0})
@@ -465,8 +494,8 @@ def test_transactions(d: Dict) -> None:
 
 
 def test_one_leads(tmp_path: Path) -> None:
-    """One candidate does the work. It is cancelled when the lock is lost, goes on elsewhere when its candidate stops,
-    and is done again after it has failed."""
+    """Only one candidate runs the work. The work is cancelled when its lock is lost, moves to another candidate when
+    its own one stops, and runs again after an error."""
 
     async def main(one: Async, two: Async) -> None:
         leading: list[str] = []
@@ -505,8 +534,8 @@ def test_one_leads(tmp_path: Path) -> None:
 
 
 def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Work that answers the loss of its lock with `LockLost` is taken up again at once, without the pause of work that
-    fails."""
+    """Work that raises `LockLost` because it has lost its lock starts again at once, without the pause that follows
+    other errors."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
         monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
     tokens: list[int] = []
@@ -529,7 +558,7 @@ def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkey
 
 
 def test_work_that_is_no_coroutine_function(d: Dict) -> None:
-    """What awaits its work says that it can't await the result of a plain function."""
+    """If the work is a plain function, the error says that its result can't be awaited."""
 
     async def main() -> None:
         async with d.aio.run_as_leader("work", lambda held: held.name) as candidate:  # type: ignore[arg-type,return-value]
@@ -540,7 +569,7 @@ def test_work_that_is_no_coroutine_function(d: Dict) -> None:
 
 
 def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the node's copy can't be read, `next` keeps to its timeout, and `close` ends it."""
+    """While the node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
     node = node_of(d)
     monkeypatch.setattr(node, "_is_as_new", lambda: False)
     node.call_and_wait(node.withhold_copy)
@@ -559,7 +588,7 @@ def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: p
 
 
 def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
-    """A candidate in an attached process outlasts the time for which plain reads wait for the copy."""
+    """A candidate in an attached process waits for the copy for longer than plain reads do."""
 
     async def main(a: Async) -> None:
         async with a.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:

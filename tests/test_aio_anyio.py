@@ -1,16 +1,20 @@
-"""The dict for coroutines in programs that use anyio on asyncio: its scopes cancel again and again, and its groups end
-together."""
+"""The dict for coroutines in programs that use anyio on asyncio: anyio's scopes cancel a task repeatedly, and its task
+groups end together."""
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import anyio
 import pytest
 
 from replidict import Held, ReplicatedDict
+from replidict.aio.calls import in_thread
 from tests.clusters import Dict, wait_until
 
 
@@ -22,8 +26,8 @@ def d(tmp_path: Path) -> Iterator[Dict]:
 
 
 def test_a_group_ends_together(d: Dict) -> None:
-    """When a task of a group fails, the others are cancelled: their locks, places in line and bodies are gone, and what
-    they had begun to lead has ended."""
+    """If a task of a group fails, the others are cancelled: they release their locks, stop waiting for locks, write
+    nothing, and end the work that they ran as leaders."""
     begun, ended = list[str](), list[str]()
 
     async def hold(number: int) -> None:
@@ -62,3 +66,17 @@ def test_a_group_ends_together(d: Dict) -> None:
 
     anyio.run(main)
     assert "written" not in d
+
+
+def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """anyio cancels a task again and again, but the task must not wake each time while it waits for its thread."""
+    wait = Mock(wraps=asyncio.wait)
+    monkeypatch.setattr(asyncio, "wait", wait)
+
+    async def main() -> None:
+        with anyio.move_on_after(0.01) as scope:
+            await in_thread(lambda: time.sleep(0.3))
+        assert scope.cancelled_caught
+
+    anyio.run(main)
+    assert wait.call_count == 2

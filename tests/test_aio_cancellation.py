@@ -1,4 +1,4 @@
-"""Coroutines are cancelled wherever they wait, and leave nothing behind."""
+"""Coroutines can be cancelled wherever they wait, and leave nothing behind."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.clusters import Dict
 Async = AsyncDict[Any, Any]
 
 How = Literal["at once", "late", "again and again"]
-"""When a task is cancelled that waits: as soon as it does; when what it waits for is there, and the task has not gone
-on yet; or each time that it waits from then on, as the scopes of anyio do."""
+"""When a waiting task is cancelled: at once; late, when what it waits for has arrived but the task has not continued
+yet; or again and again, each time it waits from then on, as anyio's scopes do."""
 
 
 class Cancelling:
-    """Awaits a coroutine, and has its task cancelled when it waits for the `number`-th time."""
+    """Awaits a coroutine, and cancels its task when it waits for the `number`-th time."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], number: int, how: How) -> None:
         self._coroutine, self._number, self._how = coroutine, number, how
@@ -51,13 +51,13 @@ class Cancelling:
             except GeneratorExit:
                 steps.close()
                 raise
-            except BaseException as thrown:  # noqa: BLE001 -- the coroutine's
+            except BaseException as thrown:  # noqa: BLE001 -- passed on to the coroutine
                 error = thrown
 
 
 @pytest.fixture(scope="module")
 def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
-    options = Options(scrub_bytes_per_second=0)  # or it opens its file once more, in a moment when files are counted
+    options = Options(scrub_bytes_per_second=0)  # otherwise it might open its file again while a test counts files
     path = tmp_path_factory.mktemp("cancelled") / "d"
     with ReplicatedDict[Any, Any](path, timeout=60.0, options=options) as opened:
         opened["counter"] = 0
@@ -65,7 +65,7 @@ def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
 
 
 def nothing_is_left(d: Dict) -> bool:
-    """Whether nobody holds, waits for or watches anything: here, and in the state of the cluster."""
+    """Whether there are no locks, waiters, watches or pending reads, on this node and in the state of the cluster."""
     node = d._host.node
     users = [lease for lease in list(node.leases._held.values()) if lease.users]
     return not (d.locks() or node.locks._requests or users or d.status().watchers or node.reads.confirmed)
@@ -78,8 +78,8 @@ async def cancel_everywhere(
     is_clean: Callable[[], bool],
     around: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
 ) -> None:
-    """Run a scenario again and again, cancelled where it waits for the first time, the second, and so on, until it is
-    over before; it must have waited `least` times. After each run nothing is left."""
+    """Run a scenario repeatedly. Cancel it when it waits for the first time, then for the second time, and so on, until
+    it ends before that. It must wait at least `least` times, and each run must leave nothing behind."""
     async with around():
         await scenario()
     await until(is_clean)
@@ -102,7 +102,7 @@ async def cancel_everywhere(
         assert len(os.listdir("/dev/fd")) == files
         if not over:
             number += 1
-        elif number > least:  # else some answers were there before they were waited for: once more
+        elif number > least:  # otherwise some answers came before they were waited for, so run it again
             return
 
 
@@ -114,7 +114,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def held_by_another(d: Dict, name: str) -> AsyncIterator[None]:
-    """Somebody else has the lock, and gives it back when somebody waits, or at the end."""
+    """Hold a lock as another caller, and release it when somebody waits for it, or at the end."""
     holder = d.lock(name)
     assert holder.acquire()
 
@@ -196,7 +196,7 @@ SCENARIOS: list[tuple[Callable[[Async], Coroutine[Any, Any, None]], int]] = [
     (lock_and_release, 2), (lock_in_a_block, 3), (lease, 4), (transact, 4), (write_and_read, 3),
     (watch, 2), (lead, 2),
 ]  # fmt: skip
-"""What is cancelled wherever it waits, and how often it waits at least."""
+"""What is cancelled wherever it waits, and how many times it waits at least."""
 
 
 EACH_HOW = pytest.mark.parametrize("how", ["at once", "late", "again and again"])
@@ -207,8 +207,8 @@ EACH_HOW = pytest.mark.parametrize("how", ["at once", "late", "again and again"]
 def test_cancelled_wherever_it_waits(
     d: Dict, how: How, scenario: Callable[[Async], Coroutine[Any, Any, None]], least: int
 ) -> None:
-    """Whatever is cancelled, and where: `CancelledError` passes, and no lock, waiter, lease, watch, task, thread or
-    file is left."""
+    """A call that is cancelled raises `CancelledError`, wherever it was waiting, and leaves no lock, waiter, lease,
+    watch, task, thread or file behind."""
     asyncio.run(cancel_everywhere(how, lambda: scenario(d.aio), least, lambda: nothing_is_left(d)), debug=True)
 
 
@@ -226,8 +226,8 @@ def test_cancelled_while_it_stands_in_line(
 
 @EACH_HOW
 def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
-    """The task of a candidate that is cancelled by others, as at the end of its loop, gives back the lock, and its work
-    has ended before."""
+    """If the task of a candidate is cancelled from outside, as at the end of its event loop, it ends its work and then
+    releases the lock."""
 
     async def candidate() -> None:
         works: list[str] = []
@@ -242,7 +242,7 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
                 works.append("ends")
 
         standing = d.aio.run_as_leader("x", work)
-        standing._task.cancel()  # before it has begun; `_stand` is what is looked at
+        standing._task.cancel()  # cancelled before it starts, because the test runs `_stand` itself
         await asyncio.wait([standing._task])
         await standing._stand()
         assert works == ["begins", "ends"]
@@ -252,7 +252,7 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
 
 @EACH_HOW
 def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> None:
-    """An opening, or a closing, that is cancelled has closed the dict when `CancelledError` passes."""
+    """If opening or closing a dict is cancelled, the dict is closed before `CancelledError` is raised."""
 
     async def open_and_close() -> None:
         async with aio.open(tmp_path / "d") as a:
@@ -262,8 +262,8 @@ def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> Non
 
 
 def test_stopped_twice(d: Dict) -> None:
-    """A second caller that stops a candidate waits for the same end of the work, which has the lock until then;
-    what it raises then is kept."""
+    """If two callers stop a candidate, both wait until its work has ended. The work holds the lock until then, and its
+    error is kept."""
 
     async def main() -> None:
         begun = asyncio.Event()
@@ -275,7 +275,7 @@ def test_stopped_twice(d: Dict) -> None:
             try:
                 await asyncio.Event().wait()
             finally:
-                await asyncio.sleep(0.05)  # in which it would be given back
+                await asyncio.sleep(0.05)  # long enough for the lock to be released too early
                 held_to_the_end = bool(d.locks())
                 raise OSError("it could not end well")
 
@@ -293,7 +293,7 @@ def test_stopped_twice(d: Dict) -> None:
 
 
 def test_answered_writes_that_were_left(d: Dict) -> None:
-    """A write that was cancelled is forgotten when it is answered, and not kept until its time is over."""
+    """A node forgets a cancelled write when it is answered, and not only after its timeout."""
 
     async def main() -> None:
         writes = [asyncio.create_task(d.aio.set("left", number, timeout=3600)) for number in range(100)]
@@ -310,7 +310,8 @@ def test_answered_writes_that_were_left(d: Dict) -> None:
 
 
 def test_what_was_heard_already_wakes_nobody(d: Dict) -> None:
-    """A coroutine that has seen that its bell rang, before its loop could tell, waits for the next time."""
+    """If a coroutine sees that its bell has rung before its event loop wakes it, that ring does not end its next
+    wait."""
 
     async def main() -> None:
         bell = d.aio._calls.bell()
@@ -328,8 +329,8 @@ def test_what_was_heard_already_wakes_nobody(d: Dict) -> None:
 
 
 def test_a_watch_is_read_on_at_once_after_a_cancelled_read(d: Dict) -> None:
-    """The next read of a watch may begin before the cancelled one has ended, and gets the change. Two at a time are
-    refused, and the first goes on."""
+    """A watch can be read again before a cancelled read has ended, and no change is lost. A second read at the same
+    time is refused, and the first one continues."""
 
     async def main() -> None:
         async with d.aio.watch("read on") as watch:

@@ -1,4 +1,5 @@
-"""The house is as docs/design.md draws it: a folder imports only what is below it, and nothing goes in a circle."""
+"""The package is built as docs/design.md says: a folder imports only from the floors below it, and there are no
+circular imports."""
 
 from __future__ import annotations
 
@@ -47,8 +48,8 @@ FLOORS = [
         "version",
     ],
 ]
-"""From the roof down. A module imports from its own folder and from the floors below, and nothing from beside it; only
-modules of the ground may know each other."""
+"""From the top to the ground. A module imports from its own folder and from the floors below, but not from other
+folders on its floor. Only modules of the ground may import each other."""
 
 NEVER = {
     "machine": {"protocol"},
@@ -59,29 +60,29 @@ NEVER = {
     "http": {"api", "aio", "contrib.prometheus", "machine", "node.operations"},
     "command": {"client", "protocol", "storage", "machine"},
 }
-"""The folders that may not import all that is below them, and what they may import beside themselves and the ground."""
+"""Folders that may not import everything below them, and what they may import besides themselves and the ground."""
 
 PURE = {"errors", "version"}
-"""What the state machine may import of the ground."""
+"""What the state machine may import from the ground..."""
 
 COMPUTES = {
     "__future__", "abc", "array", "bisect", "builtins", "collections", "dataclasses", "datetime", "decimal", "enum",
     "functools", "hashlib", "heapq", "itertools", "json", "math", "msgspec", "numbers", "operator", "re", "struct",
     "sys", "traceback", "typing", "typing_extensions", "uuid", "zlib", "zoneinfo", "sortedcontainers",
 }  # fmt: skip
-"""... and of Python and its packages."""
+"""... and from the standard library and other packages."""
 
 EXTRAS = {
     "django": {"django", "asgiref"}, "apscheduler": {"apscheduler"}, "cachelib": {"cachelib"}, "limits": {"limits"},
     "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"},
 }  # fmt: skip
-"""The adapters, and what is installed for each."""
+"""The adapters, and the packages that are installed for each."""
 
 SERVE = "command.main"
-"""The one module of the command that may import `http`."""
+"""The only module of the command that may import `http`."""
 
 UPWARD = {("api.replicated_dict", "aio.async_dict")}
-"""The one import that goes up, and in a circle: a dict names its face for coroutines, and loads it for `d.aio`."""
+"""The only import that goes up, and that is circular: a dict loads its interface for coroutines for `d.aio`."""
 
 FOR_COROUTINES_TOO = {
     "Following": ["aio.queues", "api.streams"],
@@ -93,18 +94,18 @@ FOR_COROUTINES_TOO = {
     "Stream": ["aio.queues", "api.streams"],
     "Watch": ["aio.watch", "api.watch"],
 }
-"""Public classes that exist twice, and their modules: `replidict.aio` has the names of `replidict`, as `asyncio` has
+"""Public classes that exist twice, with their modules: `replidict.aio` uses the names of `replidict`, as `asyncio` uses
 those of `threading`."""
 
 CACHES = {"ReplidictCache": ["contrib.cachelib", "contrib.django"]}
-"""Adapters of the same name: a program uses one of them."""
+"""Adapters with the same name. A program uses only one of them."""
 
 ENTRIES = {"Entry": ["api.streams", "protocol.peer_messages"]}
-"""A stream has entries, and so has Raft's log: each is the word for it."""
+"""Both a stream and Raft's log consist of entries."""
 
 
 def modules() -> list[str]:
-    """Every module of the package, without its first name; the package itself is ''."""
+    """Return the names of all modules, without `replidict.`. The package itself is ''."""
     found = ["", *(info.name.removeprefix("replidict.") for info in pkgutil.walk_packages([str(ROOT)], "replidict."))]
     assert {"raft.engine", "storage.store", "machine.codec"} <= set(found)
     return found
@@ -122,7 +123,7 @@ def parse(module: str) -> ast.Module:
 
 @cache
 def imports(module: str) -> frozenset[str]:
-    """The modules that a module imports, by full name, what only type checkers see included."""
+    """Return the full names of the modules that a module imports, including those that only type checkers see."""
     found = set()
     for node in ast.walk(parse(module)):
         if isinstance(node, ast.Import):
@@ -140,7 +141,7 @@ def path_exists(name: str) -> bool:
 
 
 def inner_imports(module: str) -> set[str]:
-    """The package's own modules among `imports`, without the package's name."""
+    """Return the modules of the package that a module imports, without `replidict.`."""
     found = {name.removeprefix("replidict.") for name in imports(module) if name.startswith("replidict.")}
     if folder_of(module) != "contrib":
         assert "replidict" not in imports(module), f"{module} imports the package itself, and with it the roof"
@@ -152,7 +153,7 @@ def folder_of(module: str) -> str:
 
 
 def floor_of(module: str) -> int:
-    """The number of its floor, counted from the roof."""
+    """Return the number of the module's floor, counted from the top."""
     numbers = [number for number, floor in enumerate(FLOORS) if folder_of(module) in floor]
     assert numbers, f"replidict.{module} stands on no floor: say in FLOORS where it belongs"
     return numbers[0]
@@ -173,7 +174,7 @@ def test_imports_go_down() -> None:
 
 
 def test_some_imports_are_never() -> None:
-    """A folder that is named in NEVER imports only itself, the ground, and what stands there."""
+    """A folder that is listed in `NEVER` imports only itself, the ground, and what is listed for it."""
     wrong = []
     for module in modules():
         folder = folder_of(module)
@@ -189,7 +190,7 @@ def test_some_imports_are_never() -> None:
 
 
 def test_contrib_uses_what_everybody_may_use() -> None:
-    """Adapters import the public names of the package and nothing of its inside, nor each other, but for `opened`."""
+    """Adapters use only the public names of the package. They don't import each other, except for `contrib.opened`."""
     allowed = {"aio", "contrib.opened"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
@@ -197,7 +198,7 @@ def test_contrib_uses_what_everybody_may_use() -> None:
 
 
 def test_each_extra_is_for_one_adapter() -> None:
-    """What an extra of an adapter installs is imported by that adapter alone."""
+    """Packages that are installed for one adapter are imported only by that adapter."""
     wrong = [
         f"{module} imports {name}"
         for module in modules()
@@ -209,7 +210,7 @@ def test_each_extra_is_for_one_adapter() -> None:
 
 
 def test_nothing_goes_in_a_circle() -> None:
-    """No module imports itself by way of others, what only type checkers see included."""
+    """There are no circular imports, including those that only type checkers see."""
     known = {module: inner_imports(module) if module else set() for module in modules()}
     for module, other in UPWARD:
         known[module].remove(other)
@@ -227,7 +228,7 @@ def test_nothing_goes_in_a_circle() -> None:
 
 @pytest.mark.parametrize("module", ["replidict", "replidict.command.main"])
 def test_the_extra_is_extra(module: str) -> None:
-    """Neither package nor command loads HTTP, or what `replidict[serve]` installs, before it is to be served."""
+    """The package and the command start without HTTP, the packages of `replidict[serve]`, and the adapters."""
     extra = ["replidict.http", "starlette", "uvicorn", "h11", "anyio", "prometheus_client"]
     extra += ["replidict.contrib", *sorted(name for names in EXTRAS.values() for name in names)]
     program = f"import sys, {module}; print([name for name in {extra} if name in sys.modules])"
@@ -235,7 +236,7 @@ def test_the_extra_is_extra(module: str) -> None:
 
 
 def test_windows_can_import_it() -> None:
-    """No module imports what only POSIX systems have, unless it asks first on which system it is."""
+    """No module imports POSIX-only modules without checking the operating system first."""
     posix = {"fcntl", "grp", "pty", "pwd", "resource", "syslog", "termios"}
     wrong = [
         f"{module} imports {alias.name}"
@@ -249,31 +250,31 @@ def test_windows_can_import_it() -> None:
 
 
 def test_no_pickle() -> None:
-    """No module imports, or calls, what could run code from the network or from disk (promise 7)."""
+    """No module uses pickle, or anything else that could run code from the network or from disk (promise 7)."""
     banned = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "pysyncobj.pickle"}
     wrong = []
     for module in modules():
         found = {each for each in imports(module) if each in banned or each.split(".")[0] in banned}
-        found -= {"pickle"} if module == "contrib.apscheduler" else set()  # only when it is asked to
+        found -= {"pickle"} if module == "contrib.apscheduler" else set()  # only with `pickle=True`
         called = {node.id for node in ast.walk(parse(module)) if isinstance(node, ast.Name)}
         wrong += [f"{module}: {each}" for each in found | called & {"eval", "exec", "__import__"}]
     assert not wrong
 
 
 def test_engine_alone_knows_private_names() -> None:
-    """Only the engine touches PySyncObj's private names, so a new release is checked in one place."""
+    """Only the engine uses PySyncObj's private names, so a new release has to be checked in one place."""
     assert [module for module in modules() if "_SyncObj__" in path_of(module).read_text()] == ["raft.engine"]
 
 
 def test_the_state_machine_knows_no_outside() -> None:
-    """The state machine imports what computes, and no clock, no randomness, no threads and no I/O (promise 5)."""
+    """The state machine imports no clock, no randomness, no threads and no I/O (promise 5)."""
     for module in (each for each in modules() if folder_of(each) == "machine"):
         own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
         allowed = (
             COMPUTES | {"threading", "time", "weakref"} if module == "machine.key_map" else COMPUTES
-        )  # other threads read that one
+        )  # the exception: other threads read the key map
         assert {folder_of(each) for each in others} <= allowed, f"{module}: {others}"
         called = {
             node.func.id
@@ -284,7 +285,7 @@ def test_the_state_machine_knows_no_outside() -> None:
 
 
 def test_a_class_name_stands_for_one_class() -> None:
-    """No two classes of the package have the same name, nor does one have that of a class of PySyncObj."""
+    """Class names are unique in the package, and differ from those of PySyncObj."""
     named: dict[str, list[str]] = {}
     for module in modules():
         for node in ast.walk(parse(module)):
@@ -302,12 +303,12 @@ def test_a_class_name_stands_for_one_class() -> None:
 
 
 def test_modules_open_with_what_they_are() -> None:
-    """Every module opens with a docstring."""
+    """Every module has a docstring."""
     assert not [module for module in modules() if not ast.get_docstring(parse(module))]
 
 
 def test_all_is_complete() -> None:
-    """`__all__` lists exactly the public names of the package, and what a program needs at least is among them."""
+    """`__all__` lists exactly the public names of the package, including those that every program needs."""
     names = vars(replidict).items()
     public = {name for name, value in names if not name.startswith("_") and not isinstance(value, ModuleType)}
     assert sorted(replidict.__all__) == sorted({*public, "__version__"})
@@ -318,7 +319,7 @@ def test_all_is_complete() -> None:
 
 
 def test_init_only_names() -> None:
-    """`__init__` has a docstring, imports and `__all__`, and nothing else; so has that of `aio`."""
+    """The `__init__` modules of the package and of `aio` contain only a docstring, imports and `__all__`."""
     for module in ("", "aio"):
         docstring, *rest = parse(module).body
         assert isinstance(docstring, ast.Expr)
@@ -337,7 +338,7 @@ def _public() -> Iterator[tuple[str, object]]:
 
 
 def test_public_names_are_described() -> None:
-    """Every public name, and every public method of one, has a docstring of its own."""
+    """Every public name, and every public method, has a docstring of its own."""
     for name, value in _public():
         own = value.__dict__.get("__doc__") if inspect.isclass(value) else value.__doc__
         assert own, f"{name} has no docstring"
@@ -345,7 +346,8 @@ def test_public_names_are_described() -> None:
 
 
 def test_every_public_item_inside_is_described() -> None:
-    """Every public class, function and method of every module has a docstring, unless it overrides one that has."""
+    """Every public class, function and method in every module has a docstring, except methods that override another
+    one."""
     missing = []
     for module in modules():
         loaded = importlib.import_module(f"replidict.{module}" if module else "replidict")
@@ -371,7 +373,8 @@ def test_every_public_item_inside_is_described() -> None:
 
 
 def test_the_error_tree() -> None:
-    """The errors are siblings under one base, each also what a program without replidict would catch."""
+    """No error is a subclass of another one. All have the same base, and a built-in class that other programs would
+    catch."""
     tree = {
         replidict.NotCommitted: Exception, replidict.OutcomeUnknown: TimeoutError, replidict.ReadTimeout: TimeoutError,
         replidict.ClosedError: ValueError, replidict.StorageError: Exception, replidict.EncodingError: TypeError,
@@ -383,8 +386,9 @@ def test_the_error_tree() -> None:
 
 
 def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
-    """What runs in a node's thread logs by `logging_thread`: only faces, and threads nobody waits for, log directly."""
+    """Code that runs in a node's threads logs through `logging_thread`. Only the interfaces for programs, and threads
+    that nobody waits for, log directly."""
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
     allowed = {"logging_thread", "aio.coordination", "api.coordination", "server.node_process", "transport.sockets"}
-    allowed.add("testing.simulator.simulate")  # which has nodes that fail on purpose be silent
+    allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
     assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed

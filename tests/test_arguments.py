@@ -1,4 +1,4 @@
-"""What is wrong with what a caller gives is said at once, by name, and nothing is changed."""
+"""Wrong arguments are rejected immediately, with an error that names them, and change nothing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FILE = "replidict.db"
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    """Every file in it that says something, byte by byte: not SQLite's index of its log, nor an empty log or lock."""
+    """The non-empty files of the directory with their bytes, except SQLite's `-shm` file."""
     found = {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
     return {name: data for name, data in found.items() if data and not name.endswith("-shm")}
 
@@ -84,8 +84,7 @@ _NO_PEERS = "leave peers= out, or give []"
 def test_wrong_arguments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, arguments: dict[str, Any]
 ) -> None:
-    """An argument that makes no sense is a `ValueError`, or for an address a `ReplidictError`, that names it. Neither a
-    socket nor a file is opened."""
+    """A wrong argument raises a `ValueError` or `ReplidictError` that names it, before a socket or file is opened."""
     monkeypatch.setattr(socket, "socket", Mock(side_effect=AssertionError("a socket was opened")))
     with pytest.raises((ValueError, ReplidictError)) as raised:
         ReplicatedDict[Any, Any](tmp_path / "d", **arguments)
@@ -95,7 +94,7 @@ def test_wrong_arguments(
 
 @pytest.mark.parametrize("path", [None, 5, "", b"", object()])
 def test_wrong_path(path: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """What is no path is a `ValueError` that says so, and nothing is made where the program happens to be."""
+    """A `path` that is empty or of a wrong type raises a `ValueError` that names it, and nothing is created."""
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ValueError, match="path="):
         ReplicatedDict[Any, Any](path)
@@ -114,7 +113,7 @@ _WRONG: dict[str, list[Any]] = {
 
 @pytest.mark.parametrize("field", fields(Options), ids=lambda field: field.name)
 def test_wrong_options(field: Field[Any]) -> None:
-    """A wrong option is a `ValueError` that names it, as soon as it is made."""
+    """A wrong value raises a `ValueError` that names the option, as soon as the `Options` are created."""
     wrong: list[Any] = [None, "x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
     wrong += [-1, True] if field.type in ("int", "float") else []
     wrong += [10**5000] if field.type == "int" else []
@@ -126,7 +125,7 @@ def test_wrong_options(field: Field[Any]) -> None:
 
 
 def test_what_may_be_zero_is_said() -> None:
-    """An option of which 0 is a value is not said to need a positive one."""
+    """For an option that may be 0, the error message says so."""
     for name in MAY_BE_ZERO:
         wrong: dict[str, Any] = {name: -1}
         right: dict[str, Any] = {name: 0}
@@ -136,7 +135,7 @@ def test_what_may_be_zero_is_said() -> None:
 
 
 def test_options_are_frozen_and_named() -> None:
-    """Options can't be changed later, nor given by position, where one would be taken for another."""
+    """`Options` are immutable, and take keyword arguments only, so that values can't be mixed up."""
     options = Options()
     with pytest.raises(FrozenInstanceError):
         options.heartbeat = 1  # type: ignore[misc]
@@ -150,7 +149,7 @@ def test_options_are_frozen_and_named() -> None:
 
 @pytest.mark.parametrize("below", ["", "below", "below/further"])
 def test_path_is_a_file(tmp_path: Path, below: str) -> None:
-    """A path that is a file, or below one, is a `StorageError`, and the file stays as it is."""
+    """If the path is a file or lies below one, opening raises `StorageError`, and the file is unchanged."""
     file = tmp_path / "file"
     file.write_bytes(b"precious")
     with pytest.raises(StorageError, match="file"):
@@ -159,7 +158,7 @@ def test_path_is_a_file(tmp_path: Path, below: str) -> None:
 
 
 def test_in_use_by_this_process(used: Path) -> None:
-    """A directory that is open already, by whatever name, is a `StorageError` that says so; the first one goes on."""
+    """Opening a directory a second time, under any name, raises `StorageError`. The first dict keeps working."""
     link = used.parent / "link"
     link.symlink_to(used)
     with ReplicatedDict[str, int](used) as d:
@@ -181,7 +180,7 @@ def test_in_use_by_this_process(used: Path) -> None:
     ],
 )
 def test_damaged_file(used: Path, says: str, damage: Any) -> None:
-    """A corrupt or foreign file is a `StorageError` that names it, is never taken for empty, and stays as it is."""
+    """A damaged or foreign database raises a `StorageError` that names it, and is left unchanged."""
     damage(used / FILE)
     before = contents(used)
     for _ in range(2):
@@ -195,7 +194,7 @@ def test_damaged_file(used: Path, says: str, damage: Any) -> None:
 
 
 def test_another_address_on_the_same_directory(tmp_path: Path) -> None:
-    """A directory belongs to one node: under another address, or none, it is a `ValueError` that names both."""
+    """A directory belongs to one node. Opening it with another address raises a `ValueError` that names both."""
     first, second = free_addresses(2)
     for own, *others in ((None, first), (first, second, None)):
         path = tmp_path / ("networked" if own else "alone")
@@ -210,8 +209,7 @@ def test_another_address_on_the_same_directory(tmp_path: Path) -> None:
 
 
 def test_all_founders_may_be_given_the_same_list(tmp_path: Path) -> None:
-    """`peers=` may contain the node's own address, however each of them is spelled, and be any iterable: one template
-    does for all."""
+    """`peers=` may be any iterable and include the node's own address, in any spelling, so one list fits all."""
     first, second = (address.replace("127.0.0.1", "localhost") for address in free_addresses(2))
     everybody = [first, second.replace("localhost", "LOCALHOST.")]
     with (
@@ -224,15 +222,14 @@ def test_all_founders_may_be_given_the_same_list(tmp_path: Path) -> None:
 
 
 def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With `listen=` the address is a mere name: the node listens elsewhere, says so if it can't, and is reached by
-    those whom something takes there."""
+    """With `listen=`, the node listens there, and `address=` is only its name. If it can't, the error says why."""
     address, listen = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path, address=address, listen=listen) as d:
         assert d.status().address == address
         with Client(listen, security=security_for(listen, None, None, False)) as client:
             assert client.request(GetStatusRequest, StatusAnswer).status.address == address
         with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
-            pass  # nobody is there
+            pass  # the node doesn't listen here
         with pytest.raises(ReplidictError, match=f"can't listen on {listen}, which listen= names: .*in use"):
             ReplicatedDict(tmp_path / "other", address="127.0.0.1:1", listen=listen)
     monkeypatch.setattr(sockets, "_listener", Mock(side_effect=OSError(errno.EADDRNOTAVAIL, "not here")))
@@ -242,8 +239,8 @@ def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatc
 
 @pytest.mark.parametrize("spelled", ["[0:0::1]:{}", "localhost.:{}"])
 def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path, spelled: str) -> None:
-    """Release 0.2.0 kept addresses as they were written. Such a node opens, keeps its name, and is found by any
-    spelling."""
+    """Release 0.2.0 stored addresses as the user had written them. Such a node can still be opened, keeps its name, and
+    is found under any spelling."""
     port, another = (address.rpartition(":")[2] for address in free_addresses(2))
     name, other = spelled.format(port), spelled.format(another)
     directory = Directory(tmp_path)
@@ -262,7 +259,7 @@ def test_a_directory_of_a_node_whose_address_is_spelled_otherwise(tmp_path: Path
 
 
 def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """`peers=` founds a cluster; afterwards the directory knows the members, and a difference is only logged."""
+    """`peers=` is only used to found a cluster. If it differs later, that is logged and the stored members are used."""
     address, *peers = free_addresses(3)
     for peer in peers:
         with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[peer]) as d:
@@ -271,7 +268,7 @@ def test_other_peers_the_second_time(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_other_founders_are_another_cluster() -> None:
-    """Nodes that were given other lists of peers found no cluster together."""
+    """Nodes that were given different lists of founders belong to different clusters."""
     founders = ["n1:1", "n2:1"]
     cluster_id = founded_by(founders).cluster_id
     assert cluster_id == founded_by(reversed(founders)).cluster_id
@@ -279,10 +276,10 @@ def test_other_founders_are_another_cluster() -> None:
 
 
 def test_an_address_is_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An address in place of the directory makes a dict of one node, under a strange name, and a warning."""
+    """Passing an address as the directory creates a directory of that name, and warns."""
     monkeypatch.chdir(tmp_path)
-    plain: type[ReplicatedDict[Any, Any]] = ReplicatedDict  # `ReplicatedDict[...]()` is a call of `typing`
+    plain: type[ReplicatedDict[Any, Any]] = ReplicatedDict  # `ReplicatedDict[...]()` is called by `typing`
     with pytest.warns(UserWarning, match="localhost:7000 is taken for a directory") as warned:
         plain("localhost:7000").close()
     assert warned[0].filename == __file__
-    plain("localhost:7000").close()  # it is there: this was meant
+    plain("localhost:7000").close()  # no warning: the directory exists, so it is meant

@@ -1,4 +1,4 @@
-"""Backups made while writes go on, and what is founded from them (docs/backup.md)."""
+"""Backups of a node in use, and clusters that are restored from them (docs/backup.md)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.storage_support import small_disk
 
 @pytest.fixture
 def d(tmp_path: Path) -> Iterator[Dict]:
-    """An open node without a network, with three keys in an order that is not theirs."""
+    """An open node without a network, with three keys that are not in alphabetical order."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as opened:
         opened.update(c=1, a=[2, None], b=(3,))
         yield opened
@@ -47,7 +47,7 @@ def restored(backup: Path, path: Path) -> dict[Any, Any]:
 
 
 def damage_a_row(path: Path) -> None:
-    """Change a value in a node's file, as a disk does that forgets a bit."""
+    """Change a value in a node's database, like a disk that corrupts data."""
     with closing(sqlite3.connect(path / FILE_NAME)) as db, db:
         db.execute("UPDATE state SET value = x'f00d' WHERE position = (SELECT min(position) FROM state)")
 
@@ -60,7 +60,7 @@ def left_in(directory: Path) -> list[str]:
 
 
 def test_it_says_whose_it_is(d: Dict, tmp_path: Path) -> None:
-    """The file says of which cluster and node it is and when it was made; its size, keys and indices are told."""
+    """The backup file records its cluster, node and time. `backup` returns its size, keys, revision and index."""
     before = dt.datetime.now(dt.UTC).replace(microsecond=0)
     made = d.backup(tmp_path / "b")
     status = d.status()
@@ -77,9 +77,9 @@ def test_it_says_whose_it_is(d: Dict, tmp_path: Path) -> None:
 
 
 def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
-    """A target that exists is refused before anything is done, a broken link too, and stays as it is."""
+    """`backup` refuses a path that exists, even a broken link, before it does anything, and leaves it unchanged."""
     (tmp_path / "b").write_text("precious")
-    links = [] if sys.platform == "win32" else ["link"]  # there, only administrators can make one
+    links = [] if sys.platform == "win32" else ["link"]  # Windows lets only administrators create links
     for name in links:
         (tmp_path / name).symlink_to(tmp_path / "nowhere")
     commits = host_of(d).node.store.commits
@@ -92,7 +92,7 @@ def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
 
 
 def test_who_is_second_is_refused(d: Dict, tmp_path: Path) -> None:
-    """Of two backups to one path at the same time one is made, and the other is refused: nothing is replaced."""
+    """Of several simultaneous backups to the same path, one succeeds and the others are refused."""
 
     def make(_: int) -> object:
         try:
@@ -108,13 +108,13 @@ def test_who_is_second_is_refused(d: Dict, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["", ".", "/", None, 3])
 def test_a_path_that_makes_no_sense(d: Dict, path: Any) -> None:
-    """What can't be the path of a file is a `ValueError` that says so."""
+    """A path that can't be that of a file raises a `ValueError` that says so."""
     with pytest.raises(ValueError, match="path="):
         d.backup(path)
 
 
 def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
-    """No such directory, or a file in its place: said with the name of the file, and the node keeps running."""
+    """If the target's directory is missing or is a file, the error names the target, and the node keeps running."""
     (tmp_path / "file").touch()
     for target in (tmp_path / "missing" / "b", tmp_path / "file" / "b"):
         with pytest.raises(
@@ -127,7 +127,7 @@ def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
 
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
-    """A target without space is an error that names it; the node keeps running, and nothing is left there."""
+    """If the target's disk is full, the error names the target, no file is left there, and the node keeps running."""
     d["big"] = b"x" * 3_000_000
     with small_disk(tmp_path / "small", "1m"):
         with pytest.raises(ReplidictError, match=r"small/b: no backup was made.*full") as caught:
@@ -140,7 +140,7 @@ def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
 
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
-    """A backup beside the node gives up before the disk is full: the node could not go on without space."""
+    """A backup to the node's own disk gives up before that is full, because the node needs space to continue."""
     with small_disk(tmp_path / "small", "40m"):
         with ReplicatedDict[int, bytes](tmp_path / "small" / "d") as d:
             for number in range(12):
@@ -154,7 +154,7 @@ def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
 
 
 def test_a_row_that_is_not_as_it_was_written_ends_the_node(d: Dict, tmp_path: Path) -> None:
-    """When a backup finds the node's own file damaged, there is no backup, and the node stops and says so."""
+    """A backup that finds the node's own database damaged fails, and the node stops with the same error."""
     d.backup(tmp_path / "good")
     damage_a_row(tmp_path / "d")
     with pytest.raises(StorageError, match=rf"{FILE_NAME}.*checksum of state row 1 is wrong.*has stopped"):
@@ -167,8 +167,8 @@ def test_a_row_that_is_not_as_it_was_written_ends_the_node(d: Dict, tmp_path: Pa
 
 @pytest.mark.parametrize("during", ["the copy", "the check"])
 def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, during: str) -> None:
-    """`close` does not wait for a backup under way: that ends with `ClosedError` and leaves nothing, and the directory
-    can be opened again at once."""
+    """`close` doesn't wait for a running backup. That raises `ClosedError` and leaves no file, and the directory can be
+    reopened immediately."""
     monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
@@ -193,7 +193,7 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
         if during == "the copy":
             deadline = time.monotonic() + 0.2
             while time.monotonic() < deadline:
-                assert host_of(d).directory._lock is not None, "nobody else may have the directory while it is read"
+                assert host_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
 
     def make() -> None:
         try:
@@ -214,7 +214,7 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
 
 
 def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever checks many rows pauses every few hundred, so that the node's thread gets its turn (the GIL)."""
+    """The check of a snapshot pauses every few hundred rows, so that the node's thread can take the GIL."""
     d.update((number, number) for number in range(3000))
     made = d.backup(tmp_path / "b")
     pauses: list[float] = []
@@ -224,7 +224,7 @@ def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_a_node_that_fell_back_has_what_it_acknowledged(tmp_path: Path) -> None:
-    """A backup of a follower has the writes that went through that follower, though they were committed elsewhere."""
+    """A follower's backup includes the writes that were made through this follower."""
     with cluster(tmp_path) as nodes:
         for number, node in enumerate(nodes):
             node[f"k{number}"] = number
@@ -237,8 +237,8 @@ def test_a_node_that_fell_back_has_what_it_acknowledged(tmp_path: Path) -> None:
 
 
 def test_all_of_it_goes_on_from_there(d: Dict, tmp_path: Path) -> None:
-    """Values with their types, insertion order, revisions and indices are those of the backup; cluster and node are
-    new, and nobody's session is left. No revision of the old cluster is given again."""
+    """A restored dict has the backup's values, types, insertion order, revisions and indices. Its cluster id and node
+    id are new, it has no sessions, and it never reuses a revision of the old cluster."""
     d["a"] = "changed"
     del d["c"]
     d["c"] = "last"
@@ -264,7 +264,7 @@ def test_all_of_it_goes_on_from_there(d: Dict, tmp_path: Path) -> None:
 
 
 def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
-    """Two nodes made from one backup belong to different clusters: they never take each other for members."""
+    """Two nodes that are restored from the same backup belong to different clusters."""
     d.backup(tmp_path / "b")
     ids = set()
     for name in ("r1", "r2"):
@@ -278,7 +278,7 @@ def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
 
 
 def test_it_listens_where_it_was_told(d: Dict, tmp_path: Path) -> None:
-    """With `address` the new node is reached there, leads by itself, and can be opened under that address only."""
+    """A node restored with `address` leads its own cluster there, and can only be opened with that address."""
     (address,) = free_addresses(1)
     d.backup(tmp_path / "b")
     ReplicatedDict.restore(tmp_path / "b", tmp_path / "r", address=address.replace("127.0.0.1", "LOCALHOST"))
@@ -293,15 +293,25 @@ def test_it_listens_where_it_was_told(d: Dict, tmp_path: Path) -> None:
         ReplicatedDict.restore(tmp_path / "b", tmp_path / "r2", address="nowhere")
 
 
+def test_an_empty_path_is_refused(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An empty path is usually a variable that is not set. It doesn't stand for the current directory."""
+    d.backup(tmp_path / "b")
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    with pytest.raises(ValueError, match="must be the path of a directory"):
+        ReplicatedDict.restore(tmp_path / "b", "")
+    assert left_in(tmp_path / "here") == []
+
+
 def test_an_empty_dict_can_be_restored(tmp_path: Path) -> None:
-    """A backup of nothing is a backup."""
+    """A backup of an empty dict can be restored."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         assert d.backup(tmp_path / "b").keys == 0
     assert restored(tmp_path / "b", tmp_path / "r") == {}
 
 
 def test_a_place_with_a_node_is_refused(d: Dict, tmp_path: Path) -> None:
-    """Where there is a node, open or closed, or a part of one, nothing is restored and nothing is changed."""
+    """`restore` refuses a directory that has a node, open or closed, or parts of one, and changes nothing there."""
     d.backup(tmp_path / "b")
     with pytest.raises(StorageError, match="holds a node"):
         ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
@@ -316,7 +326,8 @@ def test_a_place_with_a_node_is_refused(d: Dict, tmp_path: Path) -> None:
 
 
 def test_a_damaged_backup_is_refused(d: Dict, tmp_path: Path) -> None:
-    """One that is cut short, empty, another file or missing: the error has its name, and no directory is made."""
+    """`restore` refuses a backup that is truncated, empty, missing or not a backup. The error names it, and no
+    directory is created."""
     path = d.backup(tmp_path / "b").path
     whole = path.read_bytes()
     for content in (whole[: len(whole) // 2], b"", b"no backup at all", None):
@@ -329,7 +340,7 @@ def test_a_damaged_backup_is_refused(d: Dict, tmp_path: Path) -> None:
 
 
 def test_a_nodes_own_file_is_no_backup(tmp_path: Path) -> None:
-    """Who has only the file of a node is told what can be done with it, also if it holds large values."""
+    """`restore` refuses a node's own database, also one with large values, and says how to recover it."""
     with ReplicatedDict[str, bytes](tmp_path / "n") as d:
         for value in (b"small", b"large" * 100_000):
             d["key"] = value
@@ -340,7 +351,7 @@ def test_a_nodes_own_file_is_no_backup(tmp_path: Path) -> None:
 
 
 def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None:
-    """A snapshot under way between two nodes does not say whose it is: it is not taken for a backup."""
+    """A snapshot that one node sends to another has no origin, so `restore` refuses it."""
     d.backup(tmp_path / "b")
     snapshot.create(host_of(d).node.store.uri, tmp_path / "sent")
     with pytest.raises(StorageError, match="sent: not a backup"):
@@ -350,7 +361,7 @@ def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None
 
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
-    """A restore that runs out of space leaves no node behind, and can be done again elsewhere."""
+    """If a restore runs out of disk space, it leaves no node behind, and can be repeated elsewhere."""
     d["big"] = b"x" * 3_000_000
     made = d.backup(tmp_path / "b")
     with small_disk(tmp_path / "small", "1m"):
@@ -363,7 +374,7 @@ def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
 
 
 def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its directory is not opened as a new node, and the backup can be restored there again."""
+    """A directory in which `restore` was killed can't be opened as a new node, but `restore` can be repeated there."""
     d["k"] = 1
     made = d.backup(tmp_path / "b")
 
@@ -386,7 +397,7 @@ def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, mon
 
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time flies: a node looks all the time whether a snapshot is due, and the newest is old at once."""
+    """Nodes check all the time whether a snapshot is due, and the newest one is always old enough."""
     monkeypatch.setattr(backups, "LOOK_EVERY", 0.005)
     monkeypatch.setattr(backups, "EVERY", 0.0)
 
@@ -397,7 +408,7 @@ def kept(path: Path) -> list[Path]:
 
 
 def write_until_kept(d: Dict, path: Path, count: int) -> None:
-    """Write until so many snapshots are there that were not before."""
+    """Write until `count` new snapshots have been taken."""
     seen, number = set(kept(path)), 0
 
     def enough() -> bool:
@@ -415,7 +426,7 @@ def write_until_kept(d: Dict, path: Path, count: int) -> None:
 @pytest.mark.usefixtures("often")
 @pytest.mark.parametrize("network", [False, True], ids=["alone", "network"])
 def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> None:
-    """A node keeps its newest snapshots and deletes the oldest; each restores to one revision, the one in its name."""
+    """A node keeps its newest snapshots and deletes the others. Each restores the revision that its name contains."""
     address = free_addresses(1)[0] if network else None
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, options=Options(snapshot_retain=2)) as d:
         first = None
@@ -432,7 +443,7 @@ def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> Non
 
 @pytest.mark.usefixtures("often")
 def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is taken while nothing was written, not of a new node and not after a restart."""
+    """No snapshot is taken while nothing has changed, neither of a new node nor after a restart."""
     looks = []
     due = backups.Automatic._due
 
@@ -453,7 +464,7 @@ def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest
 
 
 def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Changes alone make no snapshot due: the newest must be half an hour old, whoever took it."""
+    """After a change, a snapshot is due once the newest is half an hour old, even if another process took that."""
     with monkeypatch.context() as patch:
         patch.setattr(backups, "LOOK_EVERY", 0.005)
         with ReplicatedDict[Any, Any](tmp_path / "d") as d:
@@ -472,7 +483,7 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.usefixtures("often")
 def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
-    """With `snapshot_retain=0` there is no thread for it, and what is there from before stays."""
+    """With `snapshot_retain=0`, no thread takes snapshots, and the existing ones are kept."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         write_until_kept(d, tmp_path / "d", 1)
     before = kept(tmp_path / "d")
@@ -483,7 +494,7 @@ def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
 
 
 def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
-    """An unfinished snapshot is removed at the next start; other files there are left alone."""
+    """Opening a node deletes an unfinished snapshot, and no other files beside it."""
     (tmp_path / "d" / "snapshots").mkdir(parents=True)
     (tmp_path / "d" / "snapshots" / backups.UNFINISHED).write_bytes(b"half")
     (tmp_path / "d" / "snapshots" / "mine").write_text("a note")
@@ -494,7 +505,7 @@ def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("often")
 @pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Without room on the disk no snapshot is taken: one warning, nothing left there, and the node keeps running."""
+    """If the disk has no room for snapshots, the node logs one warning, leaves no files behind, and keeps running."""
     path = tmp_path / "small" / "d"
     with small_disk(tmp_path / "small", "40m"):
         (tmp_path / "small" / "filler").write_bytes(bytes(28 << 20))
@@ -515,9 +526,9 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.usefixtures("often")
 def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A forgotten dict may be collected by the thread that takes its snapshots: it is closed, and nothing hangs."""
+    """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
-    host, thread = host_of(d), host_of(d)._automatic._thread
+    host, thread = host_of(d), host_of(d)._automatic
     cycle: list[Any] = [d]
     cycle.append(cycle)
     arrived, go_on = threading.Event(), threading.Event()

@@ -1,4 +1,4 @@
-"""The benchmark suite runs, cleans up behind itself, and computes its figures right. Nothing here depends on speed."""
+"""The benchmark suite runs, cleans up after itself, and computes its figures correctly. No test depends on speed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
-    """What docs/benchmarks.md is made from: JSON, tables and Markdown of a run, and nothing left of its files."""
+    """A run writes the JSON, tables and Markdown that docs/benchmarks.md is made from, and leaves no files behind."""
     files = tmp_path / "files"
     files.mkdir()
     done = run(
@@ -56,7 +56,7 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
         assert benchmark["failed"] is None
         assert not any("calls failed" in note for note in benchmark["notes"])
         for row in benchmark["rows"]:
-            timed = {name: figure for name, figure in row["figures"].items() if name != "CPU us"}  # counted in 10 ms
+            timed = {name: figure for name, figure in row["figures"].items() if name != "CPU us"}  # in steps of 10 ms
             assert all(figure > 0 for figure in timed.values()), row
             assert {"p50 ms", "p50 us"} & row["figures"].keys()
 
@@ -84,7 +84,7 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
 
 @pytest.mark.skipif(etcd.missing() is not None, reason="etcd or grpcio is not installed")
 def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
-    """The hand-written messages are those of etcd, so that what is timed is a real write and a real read."""
+    """A real etcd understands the hand-written messages, so the benchmark times real writes and reads."""
     with cluster(tmp_path, "etcd", 3) as members:
         for place in ("leader", "follower"):
             client = members.at(place)
@@ -105,7 +105,7 @@ def test_etcd_keeps_what_the_client_writes(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(hashicorp.missing() is not None, reason="Go or hashicorp/raft is not installed")
 def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
-    """The Go program builds, elects a leader, and does what is timed."""
+    """The Go program builds, elects a leader, and handles the operations that are timed."""
     with cluster(tmp_path, "raft", 3) as members:
         client = members.at("leader")
         client.call("fill")
@@ -118,7 +118,7 @@ def test_hashicorp_raft_takes_writes_and_reads(tmp_path: Path) -> None:
 
 
 def test_etcd_messages() -> None:
-    """Against bytes written out from the protobuf specification."""
+    """The expected bytes are written by hand from the protobuf specification."""
     assert etcd_wire.put_request(b"k", b"v" * 300) == b"\x0a\x01k\x12\xac\x02" + b"v" * 300
     assert etcd_wire.range_request(b"k", serializable=True) == b"\x0a\x01k\x38\x01"
     assert etcd_wire.txn_request([b"p"]) == b"\x12\x03\x12\x01p"
@@ -141,12 +141,12 @@ def test_etcd_messages() -> None:
 
 
 def test_hand_overs_are_between_processes() -> None:
-    """From a release to when the next one had the lock, unless that is the same process."""
+    """A hand-over lasts from a release until another process has acquired the lock."""
     assert between([[(1.0, 2.0), (6.0, 7.0), (7.1, 8.0)], [(2.5, 5.0)]]) == [0.5, 1.0]
 
 
 def test_percentiles() -> None:
-    """By nearest rank."""
+    """Percentiles use the nearest-rank method."""
     ordered = [float(each) for each in range(1, 101)]
     assert [percentile(ordered, share) for share in (0.5, 0.99, 1.0)] == [50.0, 99.0, 100.0]
     assert percentile([7.0], 0.5) == 7.0
@@ -164,7 +164,7 @@ def test_failures_are_counted_and_not_timed() -> None:
 
 
 def test_medians_and_ratios() -> None:
-    """A ratio compares the medians of the same case; what does not depend on the case compares with all."""
+    """A ratio compares the medians of the same case. `ANY` in a case matches every value."""
     rows = [Row("replidict", {"nodes": 3, "threads": 1}, {"p50 ms": value}) for value in (9.0, 1.0, 2.0)]
     rows += [
         Row("etcd", {"nodes": 3, "threads": 1}, {"p50 ms": 4.0}),
@@ -180,7 +180,7 @@ def test_medians_and_ratios() -> None:
 
 
 def test_a_page_has_systems_side_by_side() -> None:
-    """Systems that did the same are columns of one table; figures that need their names keep a column each."""
+    """Systems that ran the same cases are columns of one table. Figures that need their names have a column each."""
 
     def rows(figures: dict[str, float]) -> list[Row]:
         return [Row(system, {"nodes": 3, "threads": n}, figures) for system in ("replidict", "etcd") for n in (1, 64)]
@@ -198,7 +198,7 @@ def test_a_page_has_systems_side_by_side() -> None:
 
 
 def test_failed_benchmarks_are_in_the_report() -> None:
-    """A benchmark that broke down must not look as if it had not been asked for."""
+    """A benchmark that failed is reported as failed, not left out."""
     result = Result("name", "title", (), (), failed="Failed: why")
     about = {
         "versions": {},

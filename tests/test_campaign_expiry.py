@@ -1,4 +1,4 @@
-"""The campaign of expiry on real processes: what it would find, and a short one."""
+"""The expiry campaign: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ KEY = Stored("k", 2.0, call=10.0, ret=10.2)
 
 
 def always(since: float, until: float) -> float:
-    """There is always a leader."""
+    """There is always a leader, so the time without one is 0."""
     return 0.0
 
 
@@ -27,13 +27,13 @@ def always(since: float, until: float) -> float:
     ],
 )
 def test_what_goes_early_or_late_is_found(went: float | None, what: str | None) -> None:
-    """A key may go neither before its ttl is over, nor half a second after it, nor stay."""
+    """It is an error if a key expires before its ttl is over, more than half a second after that, or never."""
     found = check_keys([KEY], {} if went is None else {"k": went}, [], 100.0, always)
     assert found.violations == [] if what is None else what in found.violations[0]
 
 
 def test_without_a_leader_nothing_has_to_go() -> None:
-    """Half a second after there is one again, what was due is gone; and it is counted apart."""
+    """Without a leader, keys may stay until half a second after the next election, and are reported separately."""
     for went, wrong in ((14.0, 0), (14.8, 1)):
         found = check_keys([KEY], {"k": went}, [11.0], 100.0, lambda since, until: 2.0)
         assert len(found.violations) == wrong
@@ -41,7 +41,7 @@ def test_without_a_leader_nothing_has_to_go() -> None:
 
 
 def test_what_was_not_acknowledged_may_be_missing() -> None:
-    """It may have been stored or not; if it was, it may not go early."""
+    """A write whose outcome is unknown may be missing. If it was applied, its key must not expire early."""
     unknown = Stored("k", 2.0, call=10.0, ret=None)
     assert check_keys([unknown], {}, [], 100.0, always).violations == []
     assert check_keys([unknown], {"k": 11.0}, [], 100.0, always).violations
@@ -49,8 +49,7 @@ def test_what_was_not_acknowledged_may_be_missing() -> None:
 
 
 def test_leases_that_end_wrongly_are_found() -> None:
-    """Of a lease whose holder lives nothing goes, and it is not told that it is lost; after its death it ends in
-    time."""
+    """A lease must not end or be reported lost while its holder lives, and must end in time after its death."""
     living, dead = Granted("l", 5.0, 10.0, None), Granted("l", 5.0, 10.0, 20.0)
     assert check_leases([living], {}, [], 100.0, always) == []
     assert "though its holder lived" in check_leases([living], {"l": 30.0}, [], 100.0, always)[0]
@@ -64,8 +63,8 @@ def test_leases_that_end_wrongly_are_found() -> None:
 
 
 def test_a_short_campaign(tmp_path: Path) -> None:
-    """While leaders are killed and paused nothing goes before its time, everything goes, and the leases of processes
-    that live last (promise 11)."""
+    """While leaders are killed and paused, no key expires early, every key expires, and the leases of living processes
+    last (promise 11)."""
     summary = expiry.run(tmp_path, seconds=4.0, ttls=(0.5, 1.0), paused=0.7, late_allowed=True)
     assert summary["violations"] == []
     assert summary["keys with a ttl"] > 15 and summary["kills of the leader"] >= 1

@@ -1,4 +1,4 @@
-"""The campaign of jobs on real processes: what it would find, and a short one."""
+"""The job campaign: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.campaigns import jobs
 
 
 def test_what_it_would_find() -> None:
-    """A job done twice, lost, or done and still there; a gap in the stream, or another entry."""
+    """The checker finds a job that is lost, done twice, or done but still queued, and wrong entries of the stream."""
     assert jobs.check_done({"a", "b"}, ["a"], ["b"]) == []
     for done, left in ((["a", "a", "b"], []), (["a"], []), (["a", "b"], ["b"])):
         assert jobs.check_done({"a", "b"}, done, left)
@@ -17,6 +17,6 @@ def test_what_it_would_find() -> None:
 
 
 def test_jobs_are_done_once_while_nodes_die(tmp_path: Path) -> None:
-    """24 workers, a killed node and a killed leader."""
+    """Every job is done exactly once, although a node and then the leader are killed."""
     found = jobs.run(tmp_path, seconds=0, seed=1, plan=["kill one", "kill the leader"])
     assert found["violations"] == [] and found["jobs"] > 0 and found["entries"] > 0

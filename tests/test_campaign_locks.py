@@ -1,4 +1,4 @@
-"""The campaign of locks on real processes: what it would find, and a short one."""
+"""The lock campaign: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ def hold(token: int, granted: float, *passed: float, pid: int = 1, released: flo
 
 
 def test_two_holders_are_found() -> None:
-    """Two whose checks passed overlap; also if a third was between them, or the order of the tokens is another."""
+    """Two holders whose successful checks overlap are found, even with another holder between them. So are tokens that
+    are reused or out of order."""
     assert check_holders([hold(1, 1.0, 1.1, 1.9), hold(2, 2.0, 2.1), hold(3, 2.5, 2.6)]) == []
     assert check_holders([hold(1, 1.0), hold(2, 0.9, 2.1)]) == [], "no check passed"
     assert check_holders([hold(1, 1.0, 2.05), hold(2, 2.0, 2.1)])
@@ -24,13 +25,13 @@ def test_two_holders_are_found() -> None:
 
 
 def test_a_write_of_an_earlier_holder_is_found() -> None:
-    """In the order of the log, tokens of one lock do not go back."""
+    """In the order of the log, the tokens of a lock must never decrease."""
     assert check_fences({1: ("x", 1), 2: ("x", 3), 3: ("y", 2), 4: ("x", 3)}) == []
     assert check_fences({1: ("x", 1), 3: ("x", 2), 2: ("x", 3)})
 
 
 def test_a_lock_that_stays_with_the_dead_is_found() -> None:
-    """If somebody waited, the next one has it in time; another fault meanwhile may make it later."""
+    """After a holder's death, a waiting process must get the lock in time, unless there is another fault meanwhile."""
     dead, then = hold(1, 1.0, 9.9, pid=7), hold(2, 14.5, 14.6, pid=8)
     waits = [Wait("x", 8, 5.0, 14.5)]
     assert Succession([dead, then], waits, []).after_death({7: 10.0}, 2.0)[1]
@@ -44,7 +45,7 @@ def test_a_lock_that_stays_with_the_dead_is_found() -> None:
 
 
 def test_hand_overs_are_timed() -> None:
-    """From the release to the next one, if that waited and nothing befell anybody."""
+    """A hand-over lasts from the release until a process that was waiting has the lock, if there was no fault."""
     one, other = hold(1, 1.0, 1.1, released=2.0), hold(2, 2.25, 2.3)
     assert Succession([one, other], [], []).after_release() == [0.25]
     assert Succession([one, other], [], [(1.5, 1.6, frozenset([9]))]).after_release() == []
@@ -52,8 +53,8 @@ def test_hand_overs_are_timed() -> None:
 
 
 def test_a_short_campaign(tmp_path: Path) -> None:
-    """One holder is killed, and another stopped for longer than the ttl: at no time do two hold a lock, no late writer
-    gets through, and nothing is left (promise 12)."""
+    """The leader is killed, and another process is paused for longer than the ttl. No lock ever has two holders, no
+    write of a former holder is accepted, and no lock or lease remains (promise 12)."""
     plan = ["kill the leader", "pause one"]
     summary = locks.run(tmp_path, seconds=0, seed=1, plan=plan, ttl=1.0, late_allowed=True)
     assert summary["violations"] == []

@@ -1,4 +1,4 @@
-"""A short campaign of `tests.campaigns.shared`, and its checker, which is fed wrong histories."""
+"""The campaign of programs that share a dict: its checker finds errors, and a short run finds none."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.campaigns.work import Call, Journals, Note
 
 
 def test_a_short_campaign(tmp_path: Path) -> None:
-    """Programs on one dict are started, fork, end and are killed, and so is the node process: nothing is lost or
-    doubled, and nothing is left."""
+    """Programs that share a dict start, fork, exit and are killed, and so is the node process. No write is lost or
+    applied twice, and no process, socket or lock remains."""
     found = run(tmp_path, seconds=4.0, seed=1, within=inf, node_within=inf, gone_within=inf)
     assert found["violations"] == []
     assert found["added and kept"] and found["counter"]["value"]
 
 
 def add(number: int, at: float, ret: float | None, value: Any = True, error: str | None = None) -> Call:
-    """Process 1 adds a key."""
+    """A call in which process 1 adds a key."""
     return Call("program", 1, "add", {"key": f"a{number}", "value": number}, at, ret, value, error)
 
 
 def count(at: float, value: int) -> Call:
-    """Process 2 counts."""
+    """A call in which process 2 increments the counter."""
     return Call("program", 2, "count", {}, at, at + 0.1, value, None)
 
 
@@ -51,7 +51,7 @@ RIGHT = [add(1, 0.0, 0.1), count(0.0, 1), count(1.0, 2), KILLED]
     ],
 )
 def test_checker(calls: list[Call], content: dict[str, int], why: str | None) -> None:
-    """Each wrong history is found, and no right one."""
+    """The checker finds what is wrong in each history, and accepts the right ones."""
     account = Account()
     check(Journals(calls), content, {3: 1.2}, [3.0], account, 3.0, 1.5)
     assert [why in each for each in account.violations if why] == ([True] if why else [])
@@ -59,7 +59,7 @@ def test_checker(calls: list[Call], content: dict[str, int], why: str | None) ->
 
 
 def test_unread_write_is_found() -> None:
-    """A process that does not see what it wrote is a violation."""
+    """It is an error if a process doesn't read its own write."""
     account = Account()
     check(Journals([], [Note("program", 1, 0.0, "unread", {"key": "a1"})]), {}, {}, [], account, 3.0, 1.5)
     assert account.violations == ["process 1 does not read a1, which it wrote"]

@@ -1,4 +1,4 @@
-"""The campaigns of transactions and increments on real processes: what they would find, and short ones."""
+"""The campaigns of transactions and increments: their checkers find errors, and short runs find none."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ FIRST, SECOND = ACCOUNTS[:2]
     ],
 )
 def test_a_wrong_state_is_found(change: dict[str, object], what: str | None) -> None:
-    """Money that is made or lost, a duty that both have left, a seat too many."""
+    """The checker finds money that appeared or vanished, a duty that both people left, and too many seats taken."""
     found = wrong_with(BEGINNING | change)
     assert found is None if what is None else found is not None and what in found
     assert wrong_with({}) is None, "the bank is not open"
 
 
 def test_wrong_transfers_are_found() -> None:
-    """One that is lost, one that was refused and is there, one that was applied twice or in part."""
+    """The checker finds a transfer that was lost, applied twice, applied though refused, or never requested."""
     one = Transfer("one", FIRST, SECOND, 10, done=True)
     content = BEGINNING | {FIRST: 90, SECOND: 110, "moved one": [FIRST, SECOND, 10]}
     assert check_transfers(content, [one]) == []
@@ -49,7 +49,7 @@ def counted(call: float, ret: float | None, value: int | None, error: str | None
 
 
 def test_wrong_counters_are_found() -> None:
-    """One that lost an increment, or has one too many; a value that two got; a value that goes back."""
+    """The checker finds an increment that was lost or applied twice, a repeated value, and values that go back."""
     calls = [counted(1, 2, 1), counted(3, 4, 2)]
     died, refused = counted(5, None, None, "Died"), counted(6, 7, None, "NotCommitted")
     assert check_counter("x", 1, calls, 2)[0] == []
@@ -63,15 +63,15 @@ def test_wrong_counters_are_found() -> None:
 
 
 def test_a_short_campaign_of_transactions(tmp_path: Path) -> None:
-    """The leader is killed: money is conserved in every state on every node, each transfer applied once or never, and
-    no duty or seat is given away twice (promise 13)."""
+    """The leader is killed. In every state on every node the sum of all accounts is the same, each transfer is applied
+    once or never, and no duty or seat is given away twice (promise 13)."""
     summary = transactions.run(tmp_path, seconds=0, seed=1, plan=["kill the leader"])
     assert summary["violations"] == []
     assert summary["transfers done"] > 20 and all(summary["states looked at"].values())
 
 
 def test_a_short_campaign_of_increments(tmp_path: Path) -> None:
-    """The leader is killed, then two nodes: each of 64 threads' increments counts once (promise 3)."""
+    """The leader is killed, and then two nodes. Each increment of the 64 threads counts once (promise 3)."""
     summary = increment.run(tmp_path, seconds=0, seed=1, plan=["kill the leader", "kill two"])
     assert summary["violations"] == []
     assert all(counter["acknowledged"] > 100 for counter in summary["counters"].values())

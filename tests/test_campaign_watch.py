@@ -1,4 +1,4 @@
-"""The campaign of watchers on real processes: what it would find, and a short one."""
+"""The watch campaign: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SNAPSHOT = (2, "snapshot", [["set", "a", ["two", 1], None], ["set", "k/b", ["one
 
 
 def found(told: list[Any], **how: Any) -> list[str]:
-    """What is wrong with this watch, beside one that is right."""
+    """What the checker finds wrong with this watch, when compared with a correct one."""
     right, other = Telling("right", told=HISTORY, after=0, until=3), Telling("other", told=told, **how)
     truth = Truth([right, other])
     assert check_telling(right, truth) == []
@@ -33,7 +33,7 @@ def found(told: list[Any], **how: Any) -> list[str]:
 
 
 def test_right_watches_pass() -> None:
-    """Watches of all keys and of some, from the beginning, from a snapshot and behind a revision."""
+    """The checker accepts correct watches that start at the beginning, with a snapshot, or after a revision."""
     prefix = [change(1, ("set", "k/b", ["one", 2], None)), change(3, ("set", "k/b", ["three", 2], ["one", 2]))]
     assert found(HISTORY, after=0, until=3) == []
     assert found(prefix, wants=lambda key: key.startswith("k/"), after=0, until=3) == []
@@ -59,12 +59,12 @@ def test_right_watches_pass() -> None:
     ids=["the last one dropped", "one dropped", "one twice", "out of order", "split", "twice with a snapshot", "part"],
 )
 def test_wrong_watches_are_found(told: list[Any], what: str) -> None:
-    """A change that is dropped, told twice, out of order or in part, and a snapshot that is not the state."""
+    """The checker finds a change that was dropped, reported twice, out of order or in part, and a wrong snapshot."""
     assert any(what in each for each in found(told, after=0, until=3))
 
 
 def test_a_wrong_watch_of_some_keys_is_found() -> None:
-    """Also where it misses what it wants, is told what it does not want, or ends with something else."""
+    """The checker finds a watch of some keys that misses a change, reports other keys, or ends in a wrong state."""
     wants = {"wants": lambda key: key == "a", "after": 0, "until": 3}
     first, second = change(1, ("set", "a", ["one", 2], None)), HISTORY[1]
     assert found([first, second, change(3, ("delete", "a", None, ["two", 1]))], **wants) == []
@@ -74,8 +74,8 @@ def test_a_wrong_watch_of_some_keys_is_found() -> None:
 
 
 def test_wrong_writes_are_found() -> None:
-    """A command that was applied twice, in part, or although it was refused; one that was acknowledged and is not
-    there; a dict that holds something else."""
+    """The checker finds a command that was applied twice, in part or although it was refused, an acknowledged write
+    that is missing, and a dict with different contents."""
     truth = Truth([Telling("one", told=[*HISTORY, change(4, ("set", "a", ["two", 1], None))])])
     assert check_writes(truth, [], [])[0] == ["two happened at revisions [2, 4]"]
     assert "never told" in check_writes(truth, [Write("five", 4)], [])[0][-1]
@@ -88,7 +88,7 @@ def test_wrong_writes_are_found() -> None:
 
 
 def test_a_short_campaign(tmp_path: Path) -> None:
-    """A node is killed and replaced: every watcher, in process and by HTTP, is told every change, once, whole and in
+    """A node is killed and replaced. Every watcher, in the process or over HTTP, gets every change once, whole and in
     order (promise 10)."""
     summary = watch.run(tmp_path, seconds=0, seed=1, plan=["replace one"])
     assert summary["violations"] == []

@@ -1,4 +1,4 @@
-"""Clients of running nodes: what they ask is done, whatever goes wrong is said, and nothing disturbs the node."""
+"""Clients of running nodes: their requests are carried out, failures are reported, and no client disturbs the node."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def client_of(node: Dict, mode: Mode, certificates: Certificates | None = None, 
 
 
 def exercise(client: Client, node: Dict, name: str) -> None:
-    """All that a client can do with one key."""
+    """Make every request that concerns a key."""
     key = encode_key(name)
     assert client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer).value is None
     revision = client.request(lambda i, t: msg.SetRequest(i, t, key, encode([1])), msg.RevisionAnswer).revision
@@ -72,7 +72,7 @@ def exercise(client: Client, node: Dict, name: str) -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Certificates) -> None:
-    """In every mode, of every node: reads, writes and conditions do what the dict does, and are seen by it."""
+    """In every security mode and on every node, a client's reads and writes do the same as those of the dict."""
     with cluster(tmp_path, **given(mode, certificates)) as nodes:
         for number, node in enumerate(nodes):
             with client_of(node, mode, certificates, timeout=30) as client:
@@ -85,7 +85,7 @@ def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Cert
 
 
 def test_keys_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys come in parts, texts by code point and then the others by their bytes, from where the last page ended."""
+    """Keys are listed in parts: first texts by code point, then other keys by their bytes. `after` continues a list."""
     monkeypatch.setattr(request_handler, "KEYS_BYTES", 10)
     texts = ["", "k", "k1", "k2", "k3", "z", "\ue000", "\U0001f600", "\udc80"]
     others: list[Any] = [1, 2.5, -3, b"bytes", ("a", 1), None, frozenset({1})]
@@ -94,8 +94,8 @@ def test_keys_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         nodes[0].update(dict.fromkeys([*reversed(texts), *others], 0))
 
         def listed(prefix: str = "", after: bytes | None = None, limit: int = 1000) -> list[bytes]:
-            parts = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, after, limit, True))
-            return [key for part in parts if isinstance(part, msg.KeysAnswer) for key in part.keys]
+            parts = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, after, limit, True), msg.KeysAnswer)
+            return [key for part in parts for key in part.keys]
 
         assert listed() == ordered
         for start, after in enumerate(ordered, 1):
@@ -105,7 +105,7 @@ def test_keys_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys, values, addresses and identities of clients are refused where the program's are."""
+    """Keys, values, addresses and node ids that clients send are checked like those of the program."""
     options = Options(max_key_bytes=100, max_value_bytes=200)
     key, long = encode_key("k"), encode("x" * 300)
     wrong: list[tuple[Callable[[int, float], msg.Request], type[Exception], str]] = [
@@ -134,16 +134,16 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_stored_as_the_program_would(tmp_path: Path) -> None:
-    """Whatever bytes a client chose for a key and value, what is stored is what the program would have stored."""
+    """Keys and values from clients are stored as the program would encode them, however the client did."""
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # longer than need be
+        one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
         client.request(lambda i, t: msg.SetRequest(i, t, one, text), msg.RevisionAnswer)
         item = nodes[0]._machine.items[1]
         assert (item.key, item.value) == (encode_key(1), encode("k"))
 
 
 class Reversed:
-    """A codec of a program's own."""
+    """A codec that the program provides."""
 
     def encode(self, value: Any) -> bytes:
         return encode(value)[::-1]
@@ -153,7 +153,7 @@ class Reversed:
 
 
 def test_a_codec_of_the_programs_own(tmp_path: Path) -> None:
-    """Clients speak the codec of the package, whatever codec the program has chosen for its values."""
+    """Clients use the package's codec, even if the program has chosen another one for its values."""
     with cluster(tmp_path, 1, codec=Reversed()) as nodes, client_of(nodes[0], "plain") as client:
         exercise(client, nodes[0], "key")
 
@@ -166,30 +166,29 @@ def left_over(node: Dict) -> list[Path]:
 
 
 def full(node: Dict) -> bool:
-    """Whether a client has not taken what waits for it."""
+    """Whether the send queue of a client is full."""
     return any(client.connection.full for client in list(wire_of(node).clients._clients.values()))
 
 
 def test_a_client_that_is_slow(tmp_path: Path) -> None:
-    """A client that takes its backup slowly gets all of it, and the node keeps no more than a queue of it in memory."""
+    """A slow client gets its whole backup, and the node never has more of it in memory than the queue holds."""
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
         nodes[0].update({number: bytes(100_000) for number in range(300)})
-        parts = client.stream(msg.BackupRequest)
+        parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
         first = next(parts)
         wait_until(lambda: full(nodes[0]), "the queue is full")
-        assert isinstance(first, msg.PieceAnswer)
-        rest = sum(len(part.data) for part in parts if isinstance(part, msg.PieceAnswer))
+        rest = sum(len(part.data) for part in parts)
         assert len(first.data) + rest == first.total_bytes
         wait_until(lambda: not left_over(nodes[0]), "the file is removed")
 
 
 def test_a_client_that_goes_half_way(tmp_path: Path) -> None:
-    """When a client goes, or takes nothing, while it is sent a backup, the node keeps nothing of it."""
+    """If a client disconnects or stops reading during a backup, the node deletes the backup."""
     with cluster(tmp_path, 1) as nodes:
         nodes[0].update({number: bytes(100_000) for number in range(300)})
         with client_of(nodes[0], "plain") as client:
-            first = next(client.stream(msg.BackupRequest))  # nobody reads on
-            assert isinstance(first, msg.PieceAnswer) and len(first.data) == request_handler.PIECE_BYTES
+            first = next(client.stream(msg.BackupRequest, msg.PieceAnswer))  # the rest is never read
+            assert len(first.data) == request_handler.PIECE_BYTES
             with pytest.raises(ClosedError):
                 client.request(msg.GetStatusRequest, msg.StatusAnswer)
         wait_until(lambda: not left_over(nodes[0]), "the file is removed")
@@ -197,7 +196,7 @@ def test_a_client_that_goes_half_way(tmp_path: Path) -> None:
 
 
 def test_a_client_that_goes_before_the_first_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When a client goes while its backup is still being made, that ends at once."""
+    """If a client disconnects while its backup is still being made, the node stops making it."""
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
     monkeypatch.setattr(snapshot, "PAUSE", 1.0)
     with cluster(tmp_path, 1) as nodes:
@@ -209,11 +208,12 @@ def test_a_client_that_goes_before_the_first_piece(tmp_path: Path, monkeypatch: 
 
 
 def test_a_node_that_closes_half_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that is closed while it sends a backup leaves no thread and no file."""
+    """A node that is closed while it sends a backup leaves no thread and no file. What a killed process left is deleted
+    when the node is opened."""
     monkeypatch.setattr(request_handler, "FULL_PAUSE", 1.0)
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
         nodes[0].update({number: bytes(100_000) for number in range(300)})
-        parts = client.stream(msg.BackupRequest)
+        parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
         next(parts)
         wait_until(lambda: full(nodes[0]), "the queue is full")
         nodes[0].close()
@@ -228,13 +228,13 @@ def test_a_node_that_closes_half_way(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def pools(node: Dict) -> list[str]:
-    """The threads that serve its clients."""
+    """The names of the threads that serve the node's clients."""
     address = node.status().address
     return [thread.name for thread in threading.enumerate() if thread.name.startswith(f"replidict {address} ")]
 
 
 def exercise_anew(node: Dict) -> None:
-    """The node serves clients as before."""
+    """Check that the node still serves clients."""
     with client_of(node, "plain") as client:
         exercise(client, node, "anew")
 
@@ -253,13 +253,13 @@ def without_a_quorum(tmp_path: Path) -> Iterator[Dict]:
 
 
 def under_way(node: Dict) -> int:
-    """How many requests of clients wait there."""
+    """The number of client requests in progress."""
     return sum(len(client.under_way) for client in list(wire_of(node).clients._clients.values()))
 
 
 def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What can't be done is said in time, as to the program; what a node knows on its own, it goes on telling, also
-    when more writes wait than there are threads for."""
+    """Without a quorum, writes and linearizable reads fail in time. The node still answers what it can by itself, even
+    if more writes wait than it has threads."""
     key = encode_key("key")
     with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node, "plain", timeout=0.3) as client:
         with pytest.raises(NotCommitted, match="not applied and never will be"):
@@ -303,7 +303,7 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While more clients than a pool has threads leave their answers where they are, others are answered."""
+    """While more clients than a pool has threads don't read their answers, others are still served."""
     monkeypatch.setattr(admission, "STALL_MAX", 600.0)
     monkeypatch.setattr(admission, "BYTES_MAX", 1024 * MiB)
     options = Options(max_key_bytes=MiB, max_value_bytes=4 * MiB)
@@ -327,13 +327,13 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_time_in_an_error_is_the_one_asked_for() -> None:
-    """What little of a timeout has passed before the wait began does not show in the error."""
+    """An error shows the timeout that the caller gave, not the slightly shorter time that was left for waiting."""
     asked = {1.99994: "2", 3599.99: "3600", 0.299971: "0.3", 12.5: "12.5", 0.0: "0"}
     assert {seconds: rounded(seconds) for seconds in asked} == asked
 
 
 def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that nobody asks has no threads for clients, and one that was asked lets go of them."""
+    """A node starts threads for clients only when there are requests, and ends them when they are idle."""
     monkeypatch.setattr(thread_pool, "IDLE", 0.05)
     with cluster(tmp_path, 1) as nodes:
         assert pools(nodes[0]) == []
@@ -349,7 +349,7 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
 
 
 def test_no_more_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the system has no thread left, a client is told so, and the node goes on."""
+    """If the system can't start another thread, the client gets an error, and the node keeps running."""
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
 
         def refuse(run: object, arguments: object) -> None:
@@ -366,7 +366,7 @@ def test_no_more_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client says at once that nobody listens, and in time that somebody says nothing or can't be found."""
+    """Connecting fails immediately if nobody listens or the name is unknown, and after `timeout` if nobody answers."""
     plain = security_for("localhost:1", None, None, False)
     (address,) = free_addresses(1)
     with pytest.raises(UnreachableError, match=f"no connection to {address}: Connection refused: check the address"):
@@ -384,7 +384,7 @@ def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_an_address_that_hangs(tmp_path: Path) -> None:
-    """An address of a name at which nobody says anything leaves time for the others."""
+    """If one address of a host name doesn't answer, there is time left to try the others."""
     port = int(free_addresses(1)[0].rpartition(":")[2])
     try:
         with socket.create_server(("::1", port), family=socket.AF_INET6):
@@ -400,7 +400,7 @@ def test_an_address_that_hangs(tmp_path: Path) -> None:
 
 
 def test_a_connection_lost_between(tmp_path: Path) -> None:
-    """What is asked when the node is gone is surely not done, and the client says so from then on."""
+    """Once the connection is lost, further writes raise `NotCommitted`, and reads raise `UnreachableError`."""
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
         exercise(client, nodes[0], "key")
         nodes[0].close()
@@ -413,7 +413,8 @@ def test_a_connection_lost_between(tmp_path: Path) -> None:
 
 
 def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
-    """A write that was sent and not answered may or may not be done; a read was not served."""
+    """If the connection is lost before the answer, a write raises `OutcomeUnknown`, and a read
+    `UnreachableError`."""
     with (
         without_a_quorum(tmp_path) as node,
         client_of(node, "plain", timeout=60) as one,
@@ -427,12 +428,12 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
         node.close()
         with pytest.raises(OutcomeUnknown, match=r"lost: .* may or may not be done"):
             write.result(30)
-        with pytest.raises(ReplidictError, match=r"no answer from .*: lost"):
+        with pytest.raises(UnreachableError, match=r"no answer from .*: lost"):
             read.result(30)
 
 
 def test_a_closed_client(tmp_path: Path) -> None:
-    """A client that was closed says so; to close it again does nothing."""
+    """A closed client raises `ClosedError`. Closing it again does nothing."""
     with cluster(tmp_path, 1) as nodes:
         client = client_of(nodes[0], "plain")
         client.close()

@@ -1,4 +1,4 @@
-"""Three nodes over real sockets: one dict, whichever node is asked, whichever node is missing (promises 1 to 4, 9)."""
+"""Three nodes are one dict, whichever of them is asked, and whichever is missing (promises 1 to 4, 9)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.clusters import (
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
-    """Three nodes for all tests that do no harm to them."""
+    """One cluster for all tests that don't harm it."""
     with cluster(tmp_path_factory.mktemp("cluster"), timeout=60) as opened:
         wait_until(lambda: all(len(node.status().connected) == 2 for node in opened), "all are connected")
         yield opened
@@ -51,7 +51,7 @@ def nodes(shared: list[Dict]) -> list[Dict]:
 
 
 def in_step(nodes: list[Dict]) -> None:
-    """Wait until every node's copy includes all that was acknowledged."""
+    """Wait until every node's copy includes all acknowledged writes."""
     for node in nodes:
         node.barrier(timeout=60)
 
@@ -60,10 +60,10 @@ def in_step(nodes: list[Dict]) -> None:
 
 
 def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write takes at most 130 Python calls on the leader and 75 on a follower, timers aside."""
+    """A write takes at most 130 Python calls on the leader and 75 on a follower, not counting timers."""
     monkeypatch.setattr(replication, "COMMIT_DELAY", 60.0)
     leader = leader_of(nodes)
-    counts = [0] * 4  # in the threads of the nodes, and in this one
+    counts = [0] * 4  # for the thread of each node, and for this one
     seen: list[list[int]] = []
 
     def profile(position: int) -> None:
@@ -90,7 +90,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
     for position, node in enumerate(nodes):
         made = [each[position] + (each[3] if node is leader else 0) for each in seen]
         median = sorted(after - before for before, after in pairwise(made))[len(made) // 2]
-        # Tags and TLS take more, and so do Windows, and Python without the GIL.
+        # Authentication tags and TLS need more calls, and so do Windows and Python without the GIL.
         more = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
         assert 0 < median <= (130 if node is leader else 75) + more
 
@@ -99,7 +99,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
 
 
 def test_linearizable_reads_see_what_returned_before(nodes: list[Dict]) -> None:
-    """A linearizable read, a barrier and a bounded read on any node include what returned on another (promise 2)."""
+    """Linearizable reads and barriers on any node see all writes that returned on another (promise 2)."""
     for number in range(20):
         writer, reader, other = nodes[number % 3], nodes[(number + 1) % 3], nodes[(number + 2) % 3]
         revision = writer.set("n", number)
@@ -113,7 +113,7 @@ def test_linearizable_reads_see_what_returned_before(nodes: list[Dict]) -> None:
 
 
 def test_status(nodes: list[Dict]) -> None:
-    """status() says who is who: one leader, known to all, everybody connected, equal indexes when all is quiet."""
+    """`status()` agrees on all nodes: one leader, everybody connected, and equal indices after the last write."""
     leader = leader_of(nodes)
     nodes[0]["a"] = 1
     in_step(nodes)
@@ -137,7 +137,7 @@ def test_status(nodes: list[Dict]) -> None:
 
 
 def test_members(nodes: list[Dict]) -> None:
-    """Every node tells who belongs to the cluster, who leads, and how far the leader knows everybody to be."""
+    """Every node lists the members and the leader, and how far each member has got."""
     leader = leader_of(nodes).status().address
     for node in nodes:
         members = node.members()
@@ -161,7 +161,7 @@ def open_all(root: Path, addresses: list[str], stack: ExitStack) -> list[Dict]:
 
 
 def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
-    """After a restart of every node everything is there: values, order, revisions, who is who (promise 1)."""
+    """A restart of all nodes keeps the values, their order, the revisions and the node ids (promise 1)."""
     addresses = free_addresses(3)
     nodes = open_all(tmp_path, addresses, stack)
     for number in range(30):
@@ -191,8 +191,8 @@ NOT_ON_WINDOWS = pytest.mark.skipif(sys.platform == "win32", reason="processes c
 
 @pytest.mark.parametrize("share", [False, pytest.param(True, marks=NOT_ON_WINDOWS)])
 def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: ExitStack, share: bool) -> None:
-    """The log of a node that comes back alone has a write of which it does not know whether it is committed, and so
-    whether it was shown. No plain read answers before a leader says so; all do when there is one."""
+    """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
+    read. Plain reads time out until there is a leader, and then include the write."""
     from tests.http_support import assert_problem, client_of  # `tests.release` runs other tests of this file without it
 
     addresses = free_addresses(3)
@@ -200,7 +200,7 @@ def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: Exi
     leader = leader_of(nodes)
     number = [node is leader for node in nodes].index(True)
     leader["a"] = "old"
-    wait_for_leader([leader])  # so it goes on to lead, alone
+    wait_for_leader([leader])  # a long election timeout: it keeps leading without the others
     for node in nodes:
         if node is not leader:
             node.close()
@@ -209,7 +209,7 @@ def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: Exi
     leader.close()
     how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
     back = stack.enter_context(open_member(tmp_path, addresses, number, **how))
-    if share:  # another process runs the node now; its start may take longer than a read is to wait
+    if share:  # opening starts a node process, which may take longer than the reads should wait
         back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=1.0))
     reads: list[Callable[[], object]] = [
         lambda: back["a"], lambda: back.get("a"), lambda: back.get("a", timeout=0.1), lambda: "a" in back,
@@ -217,14 +217,14 @@ def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: Exi
         back.scan, back.locks, lambda: back.ttl("a"), lambda: back.revision, lambda: back.watch(snapshot=True),
         lambda: back.transact(lambda t: t["a"]), lambda: asyncio.run(back.aio.get("a")),
     ]  # fmt: skip
-    with ThreadPoolExecutor(len(reads)) as threads:  # each waits for as long as it may
+    with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
         for read in [threads.submit(each) for each in reads]:
             with pytest.raises(ReadTimeout, match="no leader told it"):
                 read.result()
     with client_of(back) as client:
         assert_problem(client.get("/kv/a?timeout=0.1"), "read-timeout", 503)
     assert back.status().role != "stopped"
-    if not share:  # its node process waits for a leader, too
+    if not share:  # with `share=True`, a node process runs the node, which waits for a leader, too
         back.backup(tmp_path / "left")
         ReplicatedDict.restore(tmp_path / "left", tmp_path / "restored")
         with ReplicatedDict[Any, Any](tmp_path / "restored") as restored:
@@ -235,7 +235,7 @@ def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: Exi
 
 
 def test_a_member_that_was_killed_knows_what_it_had_shown(tmp_path: Path) -> None:
-    """A moment after the last write a node has noted that it is committed. So it needs no leader to read it again."""
+    """Shortly after a write, a node has recorded that it is committed, so it can read it alone after a crash."""
     with cluster(tmp_path) as nodes:
         nodes[0]["a"] = "new"
         in_step(nodes)
@@ -247,7 +247,7 @@ def test_a_member_that_was_killed_knows_what_it_had_shown(tmp_path: Path) -> Non
                 return mark.applied
 
         wait_until(lambda: noted() == log.last_index, "it is noted")
-        shutil.copytree(tmp_path / "n0", tmp_path / "killed" / "n0")  # as the files are when the process dies now
+        shutil.copytree(tmp_path / "n0", tmp_path / "killed" / "n0")  # the files as a crash would leave them now
     with open_member(tmp_path / "killed", addresses, 0, timeout=0) as back:
         assert back == {"a": "new"}
         assert back.status().leader is None

@@ -1,4 +1,5 @@
-"""The codec: promise 6 (faithful) and promise 7 (no pickle), and the rules of `replidict.machine.codec`."""
+"""The codec keeps values faithfully (promise 6), without pickle (promise 7), by the rules of
+`replidict.machine.codec`."""
 
 from __future__ import annotations
 
@@ -27,10 +28,10 @@ from replidict.errors import EncodingError, brief
 from replidict.machine.codec import decode, decode_key, encode, encode_key, is_portable
 from replidict.machine.decoding import MAX_DEPTH
 
-pytz: Any = import_module("pytz")  # neither carries types
+pytz: Any = import_module("pytz")  # neither package has type hints
 tz: Any = import_module("dateutil.tz")
 
-# Strategies: every type that is kept, nested.
+# Strategies for nested values of all supported types.
 
 offsets = st.builds(
     dt.timezone,
@@ -90,7 +91,7 @@ values = st.recursive(
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equal and of exactly the same types, down to the sign of zero, the payload of NaN and the name of a zone."""
+    """Whether both are equal at every level, including types, the sign of zero, NaN payloads and zone names."""
     if type(a) is not type(b):
         return False
     if isinstance(a, float):
@@ -104,7 +105,7 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, (list, tuple)):
         return len(a) == len(b) and all(map(same, a, b))
     if isinstance(a, (dt.datetime, dt.time)):
-        return repr(a) == repr(b)  # which tells the fold, and the zone with its name or key
+        return repr(a) == repr(b)  # includes the fold, and the name or key of the zone
     if isinstance(a, UUID):
         return a == b and a.is_safe is b.is_safe
     return bool(a == b)
@@ -112,13 +113,13 @@ def same(a: Any, b: Any) -> bool:
 
 @given(values)
 def test_round_trip(value: Any) -> None:
-    """Promise 6: a value read back equals what was written and has its exact types, all the way down."""
+    """A decoded value equals the original, and has the same types at every level (promise 6)."""
     assert same(decode(encode(value)), value)
 
 
 @given(keys)
 def test_key_round_trip(key: Any) -> None:
-    """Promise 6 holds for keys, and a decoded key finds what the original key stored."""
+    """A decoded key equals the original, has the same types (promise 6), and finds the same item."""
     back = decode_key(encode_key(key))
     assert same(back, key)
     assert {key: "found"}[back] == "found"
@@ -126,18 +127,18 @@ def test_key_round_trip(key: Any) -> None:
 
 @given(values)
 def test_encoding_repeats(value: Any) -> None:
-    """Rule 2: the same value always gives the same bytes, also after a round trip."""
+    """The same value always gives the same bytes, even after a round trip (rule 2)."""
     assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
 
 
 def test_huge_int() -> None:
-    """An int of more digits than Python is willing to print is kept."""
+    """An int with more digits than Python is willing to print can be kept."""
     for value in (7**20_000, -(7**20_000)):
         assert decode_key(encode_key(value)) == value
 
 
 def test_equal_sets_give_equal_bytes() -> None:
-    """Equal sets give the same bytes, whichever way they iterate."""
+    """Equal sets give the same bytes, even if they iterate in different orders."""
     one, other = frozenset([0, 8]), frozenset([8, 0])
     assert list(one) != list(other), "chosen to collide, so that the first one in comes first"
     assert encode_key((one, frozenset([one]))) == encode_key((other, frozenset([other])))
@@ -145,7 +146,7 @@ def test_equal_sets_give_equal_bytes() -> None:
 
 
 def test_decimal_context_is_ignored() -> None:
-    """The thread's decimal context changes neither the bytes, nor the value, nor what is refused."""
+    """The thread's decimal context affects neither encoding nor decoding, and malformed numbers are still refused."""
     value = Decimal("1.2345678901E+77")
     expected = encode(value)
     with localcontext() as context:
@@ -158,13 +159,13 @@ def test_decimal_context_is_ignored() -> None:
 
 
 def test_shared_references_are_fine() -> None:
-    """A part that occurs twice is kept twice."""
+    """An object that occurs twice in a value is kept twice."""
     part: list[Any] = [1]
     assert decode(encode([part, (part, part)])) == [[1], ([1], [1])]
 
 
 class Offset(dt.tzinfo):
-    """As the classes of pydantic: the offset does not depend on the time."""
+    """Like the class that pydantic uses: its offset doesn't depend on the time."""
 
     def __init__(self, hours: float) -> None:
         self.offset = dt.timedelta(hours=hours)
@@ -183,18 +184,18 @@ class Offset(dt.tzinfo):
     "zone", [Offset(2), Offset(0), Offset(-3.5), pytz.utc, pytz.FixedOffset(90), tz.tzoffset("X", -3600), tz.tzutc()]
 )
 def test_a_fixed_offset_becomes_a_timezone(zone: dt.tzinfo) -> None:
-    """Whichever class a client library has for fixed offsets: the time that is read equals the one that was stored."""
+    """A time with a fixed offset comes back equal, with a `datetime.timezone`, whatever class its `tzinfo` had."""
     for time in (dt.datetime(2024, 7, 1, 12, tzinfo=zone), dt.time(12, tzinfo=zone)):
         kept = decode(encode(time))
         assert kept == time and type(kept.tzinfo) is dt.timezone and kept.utcoffset() == time.utcoffset()
         assert decode_key(encode_key((time,))) == (time,)
 
 
-# Refusals.
+# Values that are refused.
 
 
 class Unknown:
-    """What no dict keeps, and what can be hashed."""
+    """A hashable object that can't be encoded."""
 
 
 class Colour(IntEnum):
@@ -216,7 +217,7 @@ class Zone(dt.tzinfo):
 
 
 class Seasons(Offset):
-    """Without a time, and in winter, it says the same; in summer it doesn't."""
+    """Has the same offset without a time and in winter, but another one in summer."""
 
     def __init__(self) -> None:
         super().__init__(1)
@@ -237,7 +238,7 @@ Point = namedtuple("Point", "x y")
         ({"a": [1, 2, 3, OrderedDict()]}, ["at ['a'][3]", "collections.OrderedDict", "subclass of dict", "convert"]),
         ([{1: {Point(1, 2)}}], ["at [0][1][0]", "Point"]),
         ({"a": {(1, Colour.RED): 2}}, ["at ['a']<key 0>[1]", "Colour"]),
-        ({7**20_000: object()}, ["at [...]", "object"]),
+        ({7**20_000: object()}, ["at [<an int of 56,148 bits>]", "object"]),
         (object(), ["object is not among the types kept", "codec of your own"]),
         (1j, ["complex"]),
         (memoryview(b""), ["memoryview"]),
@@ -251,7 +252,7 @@ Point = namedtuple("Point", "x y")
     ],
 )
 def test_refused(value: Any, words: list[str]) -> None:
-    """Promise 6: what can't be kept is refused, in words that say what it was, where, and what to do."""
+    """A value that can't be kept is refused, and the error says what it is, where, and what to do (promise 6)."""
     with pytest.raises(EncodingError) as caught:
         encode(value)
     for word in words:
@@ -259,7 +260,7 @@ def test_refused(value: Any, words: list[str]) -> None:
 
 
 def test_zone_from_a_file_is_refused() -> None:
-    """A zone that a reader could not load by its key, or could load differently, is refused."""
+    """A `ZoneInfo` from a file is refused: other machines may not know its key, or may have other rules for it."""
     for root in zoneinfo.TZPATH:
         path = Path(root, "Asia", "Tokyo")
         if path.exists():
@@ -290,7 +291,8 @@ WRAPS: list[Callable[[Any], Any]] = [
 
 @pytest.mark.parametrize("wrap", WRAPS)
 def test_depth_limit(wrap: Callable[[Any], Any]) -> None:
-    """Nesting up to MAX_DEPTH is kept, also far down a caller's stack; deeper is refused, never a RecursionError."""
+    """Values can be nested up to `MAX_DEPTH`, even if the caller's stack is deep. Deeper ones raise `EncodingError`,
+    never `RecursionError`."""
 
     def down(frames: int, call: Callable[[], Any]) -> Any:
         return down(frames - 1, call) if frames else call()
@@ -304,7 +306,7 @@ def test_depth_limit(wrap: Callable[[Any], Any]) -> None:
 
 
 def test_recursive_structures_are_refused() -> None:
-    """A value that contains itself is refused, never a hang or a RecursionError."""
+    """A value that contains itself is refused, without a hang or a `RecursionError`."""
     loop: list[Any] = [1]
     loop += [loop, loop]
     around: dict[str, Any] = {}
@@ -315,7 +317,7 @@ def test_recursive_structures_are_refused() -> None:
 
 
 def test_a_stack_without_room_is_an_encoding_error() -> None:
-    """Where the caller has used up its stack, nothing but the right answer or an EncodingError comes out."""
+    """When the stack is nearly used up, the codec still returns the right result or raises `EncodingError`."""
     value = nest(MAX_DEPTH, lambda v: (v,))
     data = encode(value)
 
@@ -350,7 +352,7 @@ def test_a_stack_without_room_is_an_encoding_error() -> None:
     ],
 )
 def test_refused_keys(key: Any, word: str) -> None:
-    """A key that is unhashable, never equals itself, or equals others by zone files, is refused both ways."""
+    """`encode_key` and `decode_key` refuse unhashable keys, NaN, and keys whose equality depends on zone files."""
     with pytest.raises(EncodingError, match=word):
         encode_key(key)
     with pytest.raises(EncodingError, match=word):
@@ -358,7 +360,7 @@ def test_refused_keys(key: Any, word: str) -> None:
 
 
 def test_a_refused_key_is_said_to_be_the_key() -> None:
-    """Of a key and its value, the error says which is refused, and names no cure that is for values only."""
+    """The error for a refused key says that it is about the key, and suggests nothing that only works for values."""
     for key, where in ((Unknown(), "this key: "), ((1, Unknown()), r"this key: the part at \[1\]")):
         with pytest.raises(EncodingError, match=where) as refused:
             encode_key(key)
@@ -416,7 +418,7 @@ GOLDEN: list[tuple[Any, str]] = [
 
 @pytest.mark.parametrize(("value", "data"), GOLDEN)
 def test_golden_bytes(value: Any, data: str) -> None:
-    """Rule 4: these bytes are what nodes have on disk; a change here loses their data."""
+    """Nodes have these bytes on disk, so a change here would lose their data (rule 4)."""
     assert encode(value).hex() == data
     assert same(decode(bytes.fromhex(data)), value)
 
@@ -425,7 +427,7 @@ def test_golden_bytes(value: Any, data: str) -> None:
 
 
 def decode_hostile(data: bytes) -> None:
-    """Nothing but a value that can itself be kept, or EncodingError: any other exception fails the test."""
+    """Fail unless `data` raises `EncodingError` or decodes to a value that survives a round trip."""
     try:
         value = decode(data)
         assert same(decode(encode(value)), value)
@@ -436,13 +438,13 @@ def decode_hostile(data: bytes) -> None:
 
 @given(st.binary())
 def test_random_bytes(data: bytes) -> None:
-    """Rule 3: whatever the bytes, decoding returns a value or raises EncodingError."""
+    """Decoding any bytes returns a value or raises `EncodingError` (rule 3)."""
     decode_hostile(data)
 
 
 @given(st.integers(-2, 15), st.one_of(st.binary(), values.map(encode), st.lists(values).map(encode)))
 def test_hostile_extensions(code: int, payload: bytes) -> None:
-    """An extension with any payload, another type's too, is a value or an EncodingError, bare or as a key."""
+    """An extension with any payload, bare or as a key, decodes to a value or raises `EncodingError`."""
     extension = b"\xc9" + struct.pack(">Ib", len(payload), code) + payload
     decode_hostile(extension)
     decode_hostile(b"\x81" + extension + b"\x01")
@@ -451,7 +453,7 @@ def test_hostile_extensions(code: int, payload: bytes) -> None:
 @given(values, st.randoms(use_true_random=False))
 @settings(max_examples=200)
 def test_mutated_encodings(value: Any, rng: random.Random) -> None:
-    """An encoding with bytes flipped, cut, doubled or dropped is a value or an EncodingError."""
+    """An encoding with changed, missing or repeated bytes decodes to a value or raises `EncodingError`."""
     for _ in range(5):
         data = bytearray(encode(value))
         for _ in range(rng.randint(1, 3)):
@@ -480,7 +482,7 @@ def test_mutated_encodings(value: Any, rng: random.Random) -> None:
     ],
 )
 def test_malformed(data: bytes) -> None:
-    """Bytes that no encoder wrote are refused, however deep they go."""
+    """Malformed bytes are refused, however deeply they are nested."""
     with pytest.raises(EncodingError):
         decode(data)
     with pytest.raises(EncodingError):
@@ -488,7 +490,7 @@ def test_malformed(data: bytes) -> None:
 
 
 def test_deeply_nested_extensions() -> None:
-    """Thousands of extensions within one another are an EncodingError, never a RecursionError or a crash."""
+    """Thousands of nested extensions raise `EncodingError`, without a `RecursionError` or a crash."""
     data = b"\x01"
     for _ in range(3_000):
         data = b"\x91" + data
@@ -502,7 +504,7 @@ def test_deeply_nested_extensions() -> None:
     "head", ["dd7fffffff", "df7fffffff", "81dd7fffffff", "c67fffffff", "db7fffffff", "c97fffffff03"]
 )
 def test_a_false_length_allocates_nothing(head: str) -> None:
-    """A few bytes that claim to be gigabytes are refused before memory is taken."""
+    """A few bytes that claim to be gigabytes are refused before memory is allocated."""
     tracemalloc.start()
     try:
         with pytest.raises(EncodingError):
@@ -520,7 +522,7 @@ def test_a_false_length_allocates_nothing(head: str) -> None:
     ],
 )  # fmt: skip
 def test_hostile_zone_keys(key: str) -> None:
-    """The key of a time zone can't lead out of the time zone database, and an unknown one is an EncodingError."""
+    """The key of a time zone can't lead out of the time zone database, and an unknown one raises `EncodingError`."""
     payload = encode([1, 2, 3, 0, 0, None])[:-1] + encode(key)
     with pytest.raises(EncodingError):
         decode(b"\xc9" + struct.pack(">Ib", len(payload), 10) + payload)
@@ -536,19 +538,19 @@ def _names_a_zone(value: Any) -> bool:
 
 @given(values)
 def test_what_names_a_zone_is_not_portable(value: Any) -> None:
-    """No value that holds a `ZoneInfo`, however deep, is taken for one that every machine can decode."""
+    """A value that contains a `ZoneInfo` at any depth is never considered portable."""
     assert not (_names_a_zone(value) and is_portable(encode(value)))
 
 
 @pytest.mark.parametrize("value", [None, 17, 10**30, "text", b"bytes", {"x": [1, (2, 3)]}, Decimal("1.5"), {1, 2}])
 def test_usual_values_are_portable(value: Any) -> None:
-    """What holds no time at all is known to be decodable everywhere."""
+    """Values that contain no times are portable."""
     assert is_portable(encode(value))
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray])
 def test_errors_show_only_the_ends_of_many_bytes(kind: type[bytes | bytearray]) -> None:
-    """Showing a value in an error takes no memory for the part that is left out."""
+    """Showing a large value in an error doesn't copy the part that is left out."""
     many, few = kind(b"\0\xff" * 5_000_000), kind(b"\0\xff" * 100)
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""The command `replidict` itself: its help, its version, its exit status."""
+"""The command `replidict`: its help, version and exit status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.serving import COMMAND, environment
 
 
 def test_help_fits_a_screen() -> None:
-    """The help of each command is no larger than 24 lines of 80 characters; the list of them has a line for each."""
+    """The help of each command fits on a screen of 24 lines, and the overview has a line for each command."""
     for name, option in product([None, *main.commands], ["-h", "--help"]):
         done = CliRunner().invoke(main, [*([name] if name else []), option], terminal_width=80)
         assert done.exit_code == 0
@@ -38,14 +38,14 @@ def test_help_fits_a_screen() -> None:
 
 @pytest.mark.parametrize("command", [[COMMAND], [sys.executable, "-m", "replidict"]], ids=["installed", "module"])
 def test_it_is_installed(command: list[str]) -> None:
-    """It is there as `replidict` and as `python -m replidict`, and says which release it is."""
+    """The command can be run as `replidict` and as `python -m replidict`, and prints its version."""
     done = subprocess.run([*command, "--version"], capture_output=True, text=True, check=True, env=environment({}))
     assert done.stdout == f"replidict {version('replidict')}\n"
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_completion(shell: str) -> None:
-    """It tells shells how to complete it, and completes the names of its commands."""
+    """The command generates completion scripts for shells, and completes the names of its subcommands."""
     settings = environment({"_REPLIDICT_COMPLETE": f"{shell}_source"})
     done = subprocess.run([COMMAND], capture_output=True, text=True, check=False, env=settings)
     assert "_REPLIDICT_COMPLETE" in done.stdout
@@ -70,28 +70,41 @@ def test_completion(shell: str) -> None:
     ],
 )
 def test_each_failure_has_its_exit_status(error: type[Exception], status: int) -> None:
-    """What scripts rely on: which error ends the command with which exit status."""
+    """Scripts can tell errors apart by the exit status."""
     with pytest.raises(click.ClickException, match="the message") as caught, errors_as_messages():
         raise error("the message")
     assert caught.value.exit_code == status
 
 
 def test_a_wrong_command_line_is_a_2() -> None:
-    """What makes no sense is said so, with exit status 2, and no traceback."""
+    """A wrong command line ends with an error message and exit status 2, without a traceback."""
     for arguments in (["nonsense"], ["serve"], ["serve", "--nonsense"]):
         done = CliRunner().invoke(main, arguments)
         assert done.exit_code == 2 and "Error: " in done.output and "Traceback" not in done.output
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["restore", "backup", ""], ["restore", "", "new"], ["recover", "", "--yes"], ["recover", "node", "", "--yes"],
+        ["inspect", ""], ["backup", ""], ["serve", "--addr", "localhost:9001", "--http", ":8001", "--data", ""],
+    ],
+)  # fmt: skip
+def test_an_empty_path_is_refused(words: list[str]) -> None:
+    """An empty path is usually a shell variable that is not set. It doesn't stand for the current directory."""
+    done = CliRunner().invoke(main, words)
+    assert done.exit_code == 2 and "the path is empty" in done.stderr
+
+
 def test_a_value_that_looks_like_an_option() -> None:
-    """Who stores a negative number is told how; a mistyped option is only that."""
+    """If a negative number is taken for an option, the error says how to pass it. For a mistyped option it doesn't."""
     for value, hint in (("-5", True), ("--litera", False)):
         done = CliRunner().invoke(main, ["set", "k", value, "--node", free_addresses(1)[0]])
         assert (done.exit_code, "set KEY -- -5" in done.output) == (2, hint), done.output
 
 
 def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:
-    """Where only replidict itself is installed, `serve` says how to install what it needs."""
+    """If the extra `serve` is not installed, the command `serve` says how to install it."""
     program = "import sys; sys.modules['uvicorn'] = None; from replidict.command.main import main; main()"
     command = "serve --id n --addr localhost:7001 --http :8001 --bootstrap"
     done = subprocess.run(

@@ -1,6 +1,6 @@
-"""Commands that talk to running nodes, embedded ones here: what they do, print, and end with.
+"""Commands that talk to running nodes: their effects, output and exit status. The nodes run in the tests' process.
 
-Their plain use is in docs/command.md, which `test_console_examples.py` runs.
+`test_console_examples.py` runs the examples of ordinary use in docs/command.md.
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ import math
 import os
 import pty
 import re
+import shutil
 import signal
 import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -25,20 +27,29 @@ import pytest
 from click.testing import CliRunner, Result
 from hypothesis import assume, given
 
-from replidict import Options, ReplicatedDict
+from replidict import Options, ReplicatedDict, SecurityError
+from replidict.client import Client, UnreachableError
 from replidict.command import cluster as bench
+from replidict.command import disk
 from replidict.command.main import main
+from replidict.command.options import reaching
 from replidict.command.output import Failure, for_scripts, from_input, hint_at_literal, read, shown
 from replidict.machine.codec import literal
-from tests.clusters import Dict, cluster, free_addresses, leader_of, open_member, wait_until
+from replidict.node.backups import ROOM
+from replidict.options import MiB
+from replidict.protocol.client_messages import StatusAnswer
+from replidict.storage.snapshot import Snapshot, check
+from replidict.transport import admission
+from tests.clusters import Dict, cluster, free_addresses, leader_of, open_member, wait_until, wire_of
 from tests.serving import COMMAND, environment
+from tests.test_client import without_a_quorum
 from tests.test_codec import same, values
-from tests.wire_support import SECRET
+from tests.wire_support import SECRET, Certificates
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Dict]]:
-    """Two embedded nodes, of one cluster."""
+    """A cluster of two nodes in this process."""
     with cluster(tmp_path / "nodes", 2, timeout=30) as opened:
         yield opened
 
@@ -47,14 +58,14 @@ KEY = "k"
 
 
 def run(node: Dict | str, *arguments: str | Path, given: bytes | IO[bytes] | None = None, **settings: str) -> Result:
-    """The command, talking to this node."""
+    """Run the command in this process, with `node` as the node to talk to."""
     address = node if isinstance(node, str) else str(node.status().address)
     words = [str(each) for each in arguments]
     return CliRunner(env={"REPLIDICT_NODE": address} | settings).invoke(main, words, input=given)
 
 
 def out(node: Dict | str, *arguments: str | Path, **how: Any) -> str:
-    """What it prints, when all goes well."""
+    """The standard output of a command that must succeed."""
     done = run(node, *arguments, **how)
     assert done.exit_code == 0, done.output
     return done.stdout
@@ -71,8 +82,8 @@ LITERALS: list[tuple[str, Any]] = [
 
 
 def test_literals() -> None:
-    """With --literal a value is JSON or a Python literal, of any type that has one, and an int may have more digits
-    than Python itself reads. What is neither, or could be misread, is refused."""
+    """`--literal` reads JSON and Python literals, even ints with more digits than Python itself reads. Anything else is
+    refused, and so is what could be misread."""
     for text, value in LITERALS:
         found = read(text, True)
         assert found == value and type(found) is type(value)
@@ -88,13 +99,13 @@ def test_literals() -> None:
 
 @given(values)
 def test_what_is_printed_as_a_literal_can_be_given_again(value: Any) -> None:
-    """`--literal` reads what it prints, whatever the type, so that a value can be copied through a shell."""
-    assume(not re.search("UUID|nan", repr(value)))  # of which `repr` leaves out `is_safe`, and the bits of a NaN
+    """`--literal` reads back what it prints, for every type, so a value can be copied through a shell."""
+    assume(not re.search("UUID|nan", repr(value)))  # `repr` omits a UUID's `is_safe` and a NaN's bits
     assert same(read(literal(value), True), value)
 
 
 def test_what_can_not_be_printed() -> None:
-    """A value that JSON can't represent is an error with --json, and a text that is no UTF-8 is shown as a literal."""
+    """With `--json`, a value that JSON can't represent is an error. Invalid UTF-8 text is shown as a literal."""
     for value in ({1: 2}, float("nan")):
         with pytest.raises(Failure, match="JSON can't represent"):
             for_scripts(value)
@@ -103,7 +114,7 @@ def test_what_can_not_be_printed() -> None:
 
 @pytest.mark.parametrize("text", ["7e41238", '{"a": 1, "a": 2}', "UUID(5)"])
 def test_a_text_that_is_almost_a_literal(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """`set` has stored the text when it looks for a hint. If `--literal` would refuse the text, there is none."""
+    """The hint of `set` never fails, and never suggests `--literal` for a text that it would refuse."""
     hint_at_literal(text)
     assert capsys.readouterr().err == ""
     with pytest.raises(click.UsageError):
@@ -111,7 +122,7 @@ def test_a_text_that_is_almost_a_literal(text: str, capsys: pytest.CaptureFixtur
 
 
 def test_a_text_that_looks_like_a_literal_is_hinted_at(nodes: list[Dict]) -> None:
-    """`set` without --literal stores text, and says on standard error when that looks as if it was not meant."""
+    """`set` without `--literal` stores text, and prints a hint if that looks like another type."""
     for text, kind in (('{"x": 1}', "dict"), ("5", "int"), ("true", "bool"), ("(1, 2)", "tuple"), ('"quoted"', "str")):
         done = run(nodes[0], "set", KEY, text)
         assert (done.exit_code, done.stdout, nodes[0][KEY]) == (0, "", text)
@@ -143,13 +154,13 @@ def test_a_pipe_that_gives_nothing_changes_nothing(nodes: list[Dict]) -> None:
 
 
 def test_standard_input_is_read_before_connecting() -> None:
-    """The program that writes it may take longer than a node keeps a client that asks nothing."""
+    """The program that writes the input may take longer than a node keeps an idle client connected."""
     refused = run(free_addresses(1)[0], "set", KEY, "--literal", given=b"\xff")
     assert refused.exit_code == 2 and "standard input is not UTF-8" in refused.stderr
 
 
 def test_from_and_to_a_file(nodes: list[Dict]) -> None:
-    """What is sent to standard input is stored byte for byte, as text if it is UTF-8, and --raw gives it back."""
+    """`set` stores standard input byte for byte, as text if it is UTF-8, and `get --raw` returns the same bytes."""
     for data in (b"", b"text\n", "Wörter".encode(), b"\xff\x00", os.urandom(300_000)):
         out(nodes[0], "set", KEY, given=data)
         assert type(nodes[0][KEY]) is (bytes if b"\xff" in data else str)
@@ -160,8 +171,16 @@ def test_from_and_to_a_file(nodes: list[Dict]) -> None:
         assert done.exit_code == 1 and "leave out --raw" in done.stderr and done.stdout == ""
 
 
+def test_a_value_that_is_too_large(nodes: list[Dict]) -> None:
+    """`set` refuses it, and names the limit. A node would only disconnect a client that sends 11 MiB."""
+    for size in (5 * MiB, 11 * MiB):
+        done = run(nodes[0], "set", KEY, given=bytes(size))
+        assert done.exit_code == 1 and "the node takes 4,194,304" in done.stderr
+    assert KEY not in nodes[0]
+
+
 def test_increment(nodes: list[Dict]) -> None:
-    """`increment` tells what is no number, and leaves it as it is."""
+    """`increment` refuses a value that is not a number, and doesn't change it."""
     nodes[0]["text"] = "5"
     refused = run(nodes[0], "increment", "text")
     assert refused.exit_code == 1 and "'text' is not a number" in refused.stderr
@@ -174,14 +193,14 @@ def test_increment(nodes: list[Dict]) -> None:
 
 
 def test_seconds_that_are_none() -> None:
-    """NaN passes each comparison of a range: it is refused here, as a wrong use, and not sent."""
+    """NaN passes range checks. It is refused as a wrong command line, without connecting."""
     for words in (["set", "k", "v", "--ttl"], ["set", "k", "v", "--timeout"], ["bench", "--seconds"]):
         refused = run(free_addresses(1)[0], *words, "nan")
         assert refused.exit_code == 2 and "nan is not a number of seconds" in refused.stderr, words
 
 
 def test_conditions(nodes: list[Dict]) -> None:
-    """--if-absent and --if-revision store in one step or not at all, also with --ttl; the exit status says which."""
+    """`--if-absent` and `--if-revision` store the value or do nothing, also with `--ttl`, and the status says which."""
     d = nodes[0]
     revision = d.set(KEY, "first")
     done = run(d, "set", KEY, "second", "--if-absent", "--json")
@@ -195,8 +214,7 @@ def test_conditions(nodes: list[Dict]) -> None:
 
 
 def test_keys(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keys are listed in order, by prefix, from a key on, up to a limit, over more pages than one. A pattern is hinted
-    at."""
+    """Keys are listed in order, by prefix, after a key and up to a limit, page by page. Patterns get a hint."""
     names = [f"{KEY}/{number:03}" for number in range(50)]
     nodes[0].update(dict.fromkeys(reversed(names), 1))
     for page in (7, 50, 1000):
@@ -210,8 +228,7 @@ def test_keys(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -> None:
-    """`--node` and REPLIDICT_NODE take several nodes; the first that can be reached is asked. If none can, all are
-    named."""
+    """`--node` and REPLIDICT_NODE accept several nodes. The first that can be reached is used, and errors name all."""
     one, two = free_addresses(2)
     both = f"{one}, {nodes[1].status().address}"
     assert out(both, "set", KEY, "v") == ""
@@ -226,16 +243,15 @@ def test_a_node_that_is_down_is_passed_over(nodes: list[Dict], tmp_path: Path) -
 
 
 def shell(node: Dict, line: str) -> subprocess.CompletedProcess[str]:
-    """What a shell makes of a line with `replidict` in it."""
-    settings = environment({"REPLIDICT_NODE": str(node.status().address)})
+    """Run `line` in a shell, with the installed command as `replidict`."""
+    settings = environment({"REPLIDICT_NODE": str(node.status().address), "PYTHONUNBUFFERED": ""})
     return subprocess.run(
         ["sh", "-c", line.replace("replidict", COMMAND)], capture_output=True, text=True, check=False, env=settings
     )
 
 
 def test_text_is_utf8_in_any_locale(nodes: list[Dict]) -> None:
-    """Keys, values and names are the same texts where Python takes the command line for ASCII; what is no UTF-8 is
-    refused instead of being stored as something else."""
+    """Texts are UTF-8 even where Python takes the command line for ASCII. Other bytes are refused."""
     ascii_only = "LC_ALL=C PYTHONUTF8=0 PYTHONCOERCECLOCALE=0 replidict"
     assert shell(nodes[0], f"{ascii_only} set é ü").returncode == 0
     assert nodes[0].get("é", linearizable=True) == "ü"
@@ -247,8 +263,20 @@ def test_text_is_utf8_in_any_locale(nodes: list[Dict]) -> None:
     assert len(nodes[0]) == 0
 
 
+@pytest.mark.skipif(not Path("/usr/share/i18n/locales/en_US").exists(), reason="needs the sources of the locales")
+def test_text_is_utf8_in_a_latin1_locale(nodes: list[Dict], tmp_path: Path) -> None:
+    """Keys and values are stored and printed as they were given, byte for byte."""
+    subprocess.run(["localedef", "-f", "ISO-8859-1", "-i", "en_US", tmp_path / "en_US"], check=True)
+    latin1 = f"LOCPATH={tmp_path} LC_ALL=en_US replidict"
+    assert shell(nodes[0], f"{latin1} set é ü€").returncode == 0
+    assert nodes[0].get("é", linearizable=True) == "ü€"
+    for line, said in (("get é", "ü€\n"), ("get é --raw", "ü€"), ("keys", "é\n")):
+        assert shell(nodes[0], f"{latin1} {line}").stdout == said, line
+    assert "there is no key 'ö'" in shell(nodes[0], f"{latin1} get ö").stderr
+
+
 def test_closed_standard_output_is_said(nodes: list[Dict]) -> None:
-    """With standard output closed, what would print there does nothing, and says why; what prints nothing works."""
+    """If standard output is closed, a command that would print there does nothing and says why. Others work."""
     nodes[0][KEY] = "v"
     add = f"add {free_addresses(1)[0]}"
     for line in (f"get {KEY}", "keys --json", f"set {KEY} w --json", f"delete {KEY} --json", add):
@@ -260,20 +288,30 @@ def test_closed_standard_output_is_said(nodes: list[Dict]) -> None:
 
 
 def test_other_standard_streams_that_fail(nodes: list[Dict], tmp_path: Path) -> None:
-    """A full disk under standard output, a closed standard input and a closed standard error make no traceback."""
+    """A full disk behind a standard stream, or a closed one, causes no traceback, and the exit status stays right."""
     nodes[0][KEY] = "v"
     for line in (f"get {KEY}", "--help", "--version", "get --help", "keys"):
         done = shell(nodes[0], f"replidict {line} >/dev/full")
         assert done.returncode == 1 and done.stderr == "Error: standard output: No space left on device\n", line
     done = shell(nodes[0], "replidict increment n >/dev/full")
     assert done.returncode == 4 and "may have been carried out" in done.stderr and nodes[0]["n"] == 1
+    for line, status in (("increment n >/dev/full 2>&1", 4), ("set n 5 2>/dev/full", 0), ("get 2>/dev/full", 2)):
+        assert shell(nodes[0], f"replidict {line}").returncode == status, line
     done = shell(nodes[0], f"replidict set {KEY} <&-")
     assert done.returncode == 2 and "standard input is closed" in done.stderr
     assert shell(nodes[0], f"replidict backup {tmp_path / 'b'} 2>&-").returncode == 0
 
 
+def test_a_reader_that_is_gone(nodes: list[Dict]) -> None:
+    """If nobody reads the answer, a command that has changed something says so. Others end silently."""
+    nodes[0][KEY] = "v"
+    done = shell(nodes[0], "(replidict increment n; echo $? >&2) | true")
+    assert "may have been carried out" in done.stderr and done.stderr.endswith("\n4\n") and nodes[0]["n"] == 1
+    assert shell(nodes[0], f"(replidict get {KEY}; echo $? >&2) | true").stderr == "1\n"
+
+
 def test_errors_never_go_to_standard_output(nodes: list[Dict]) -> None:
-    """A script that closes standard error, and reads standard output, does not take an error for a value."""
+    """Errors don't go to standard output even if standard error is closed, so no script takes one for a value."""
     for line, status in (("get nobody", 1), ("get", 2), ("get x --timeout x", 2)):
         done = shell(nodes[0], f"replidict {line} 2>&-")
         assert (done.returncode, done.stdout) == (status, ""), line
@@ -283,8 +321,8 @@ ESCAPES = "\x1b[2J\x07"
 
 
 def test_control_characters_stay_off_the_terminal(nodes: list[Dict]) -> None:
-    """A key with control characters is printed as a literal, so that it does nothing to a terminal and is one line; so
-    is such a value, on a terminal, where tabs and line ends stay what they are."""
+    """`keys` prints a key with control characters as a literal, on one line. On a terminal, `get` does the same with a
+    value, but prints tabs and line ends as they are."""
     nodes[0][f"{KEY}{ESCAPES}\n"] = f"a{ESCAPES}"
     nodes[0]["plain"] = "two\n\tlines"
     assert out(nodes[0], "keys").splitlines() == [repr(f"{KEY}{ESCAPES}\n"), "plain"]
@@ -306,7 +344,7 @@ def test_control_characters_stay_off_the_terminal(nodes: list[Dict]) -> None:
 
 
 def test_locks(nodes: list[Dict]) -> None:
-    """`break-lock` takes a lock away by its token, and by no other. The names of locks do nothing to a terminal."""
+    """`break-lock` needs the right token. Control characters in lock names don't reach the terminal."""
     lock = nodes[0].lock("two\nlines", info=ESCAPES)
     assert lock.acquire() and lock.held is not None
     shown_to_people = out(nodes[0], "locks")
@@ -319,8 +357,8 @@ def test_locks(nodes: list[Dict]) -> None:
 
 
 def test_a_node_removes_itself(tmp_path: Path) -> None:
-    """The node that is asked is the one to go, a follower or the leader: it may fall silent as it stops, and still the
-    command says that it is done, since another member does."""
+    """A node can be asked to remove itself, whether it leads or follows. If it stops before it answers, another member
+    confirms that it is removed."""
     with cluster(tmp_path, timeout=30) as nodes:
         for node in (next(n for n in nodes if not n.status().is_leader), leader_of(nodes)):
             gone = str(node.status().address)
@@ -330,8 +368,23 @@ def test_a_node_removes_itself(tmp_path: Path) -> None:
         wait_until(lambda: [each.address for each in left.members()] == [left.status().address], "one is left")
 
 
+def test_a_transfer_that_is_done_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
+    """`transfer` reports that another node leads, even if the node can't say which one."""
+    request = Client.request
+
+    def without_status(client: Client, make: Any, answer: type[Any], **how: Any) -> Any:
+        if answer is StatusAnswer:
+            raise UnreachableError("lost the connection")
+        return request(client, make, answer, **how)
+
+    monkeypatch.setattr(Client, "request", without_status)
+    leader, other = sorted(nodes, key=lambda node: node is not leader_of(nodes))
+    assert out(leader, "transfer") == "Another voter leads now.\n"
+    assert json.loads(out(other, "transfer", address := str(leader.status().address), "--json"))["leader"] == address
+
+
 def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
-    """What changes the cluster says for scripts that it is done, and what became of it."""
+    """With `--json`, commands that change the cluster report success and the result."""
     (new,) = free_addresses(1)
     assert json.loads(out(nodes[0], "add", new, "--json")) == {"done": True, "address": new}
     assert json.loads(out(nodes[0], "remove", new, "--json")) == {"done": True, "address": new}
@@ -352,8 +405,8 @@ def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
 
 
 def interrupted(*arguments: str, when: Callable[[], object]) -> tuple[int, str]:
-    """How the command ends, and what it says, if Ctrl-C is pressed when this has returned."""
-    heed = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # which who runs the tests may ignore
+    """Press Ctrl-C when `when` has returned. Returns the command's exit status and its standard error."""
+    heed = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # the tests may run with SIGINT ignored
     command = [COMMAND, *arguments]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment({}), preexec_fn=heed) as process:
         try:
@@ -366,8 +419,8 @@ def interrupted(*arguments: str, when: Callable[[], object]) -> tuple[int, str]:
 
 
 def test_ctrl_c(tmp_path: Path) -> None:
-    """Interrupted once a write was sent: it may be done, and that is exit status 4. Before, it is 130."""
-    patient = Options(election_timeout=20)  # it goes on leading without the other one
+    """After a write was sent, Ctrl-C ends with exit status 4, because it may still be applied. Before, it is 130."""
+    patient = Options(election_timeout=20)  # it keeps leading without the other node
     first, second = free_addresses(2)
     with ReplicatedDict[str, Any](tmp_path / "1", address=first, options=patient, timeout=30) as leader:
         with ReplicatedDict[str, Any](tmp_path / "2", address=second, join=first, options=patient, timeout=30):
@@ -387,7 +440,7 @@ def test_ctrl_c(tmp_path: Path) -> None:
 
 
 def test_the_most_telling_error(tmp_path: Path) -> None:
-    """A name of several addresses, one of which somebody else answers at: that is said, not that others refuse."""
+    """If another service answers at one of a host name's addresses, that is the error, not a refused connection."""
     with socket.create_server(("127.0.0.1", 0)) as other:
 
         def answer() -> None:
@@ -396,7 +449,7 @@ def test_the_most_telling_error(tmp_path: Path) -> None:
                     client, _ = other.accept()
                 except OSError:
                     return
-                with client, suppress(OSError):  # it hangs up at what it reads
+                with client, suppress(OSError):  # the command disconnects when it reads this
                     client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
                     client.recv(1000)
 
@@ -412,14 +465,15 @@ def test_the_most_telling_error(tmp_path: Path) -> None:
 
 
 def test_who_has_no_secret_is_not_let_in(tmp_path: Path) -> None:
-    """A secret that is wrong or missing is an exit status of its own, and none is printed. Who gives an empty file is
-    told to put the secret of all nodes there, not a new one. Beyond loopback nothing is sent without credentials."""
+    """A wrong or missing secret has its own exit status, and no secret is printed. If the secret file is empty, the
+    error says what belongs there. Without credentials, the command connects only to loopback addresses."""
     for name, text in (("right", SECRET), ("wrong", "another secret than theirs"), ("empty", "\n")):
         (tmp_path / name).write_text(text)
     (address,) = free_addresses(1)
     with ReplicatedDict[str, str](tmp_path / "n", address=address, secret=SECRET, timeout=30) as node:
         node["k"] = "v"
         assert out(address, "get", "k", "--secret-file", tmp_path / "right") == "v\n"
+        assert out(address, "get", "k", REPLIDICT_SECRET_FILE=str(tmp_path / "right")) == "v\n"
         assert run(address, "get", "k").exit_code == 7
         for name in ("wrong", "missing", "empty"):
             done = run(address, "get", "k", "--secret-file", tmp_path / name)
@@ -430,8 +484,31 @@ def test_who_has_no_secret_is_not_let_in(tmp_path: Path) -> None:
     assert run(not_surely_loopback, "get", "k").exit_code == 7
 
 
+def test_certificates(tmp_path: Path, certificates: Certificates) -> None:
+    """An expired certificate is refused. The file is read again for the next connection, because `watch` may run longer
+    than a certificate is valid. `--cert-name` is for nodes whose certificates have another name."""
+    (address,) = free_addresses(1)
+    named, expired = certificates.issue("named", "replidict.example"), certificates.issue("old", "me", expired=True)
+    mine = tmp_path / "mine.pem"
+    mine.write_bytes(Path(expired.cert).read_bytes())
+    given = ["--node", address, "--cert", str(mine), "--cert-key", str(mine), "--ca", str(certificates.ca)]
+
+    @click.command()
+    @reaching
+    def connect_twice(connect: Callable[..., Client]) -> None:
+        with pytest.raises(SecurityError):
+            connect()
+        mine.write_bytes(Path(certificates.issue("operator", "operator.example").cert).read_bytes())
+        connect(address).close()
+
+    with ReplicatedDict[str, str](tmp_path / "n", address=address, tls=replace(named, names=["replidict.example"])):
+        connect_twice.main([*given, "--cert-name", "replidict.example"], standalone_mode=False)
+        assert run(address, "keys", *given[2:]).exit_code == 7
+        assert out(address, "keys", *given[2:], REPLIDICT_CERT_NAME="other.example replidict.example") == ""
+
+
 def test_no_secret_is_an_option() -> None:
-    """Nobody can be led to put a secret on a command line, which all users of a machine see."""
+    """No option takes a secret itself, because all users of a machine can see command lines."""
     for command in main.commands.values():
         assert not [option for option in command.params if option.name in ("secret", "token", "http_token")]
 
@@ -440,8 +517,8 @@ def test_no_secret_is_an_option() -> None:
 
 
 def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
-    """A node's state comes to a file on this machine that only this user can read, and makes a new cluster. A file that
-    is there is never replaced. What can't be one is refused, and nothing is left there."""
+    """`backup` writes a node's state to a local file that only this user can read, and `restore` founds a new cluster
+    from it. `backup` never replaces a file. If it fails, it leaves nothing behind."""
     nodes[0][KEY] = os.urandom(1_000_000)
     said = json.loads(out(nodes[0], "backup", tmp_path / "b", "--json"))
     assert said == {
@@ -463,8 +540,33 @@ def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
     assert sorted(each.name for each in tmp_path.iterdir()) == ["b", "nodes"]
 
 
+def test_a_backup_leaves_room_for_the_node(nodes: list[Dict], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`backup` gives up before it fills the disk, because a node may need the space, and leaves no file behind."""
+    nodes[0][KEY] = os.urandom(4_000_000)
+    used = shutil.disk_usage(tmp_path)
+    nearly_full = used._replace(free=ROOM + 3_000_000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: nearly_full if path == tmp_path else used)
+    done = run(nodes[0], "backup", tmp_path / "b")
+    assert done.exit_code == 1 and "no backup was made" in done.stderr and "MiB are free" in done.stderr
+    assert [each.name for each in tmp_path.iterdir()] == ["nodes"]
+
+
+def test_a_backup_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`backup` warns that the newest writes may be missing, even if the node disconnects it during the check."""
+
+    def check_slowly(path: Path) -> Snapshot:
+        wait_until(lambda: not wire_of(node).clients._clients, "the node has disconnected the idle client")
+        return check(path)
+
+    monkeypatch.setattr(disk, "check", check_slowly)
+    monkeypatch.setattr(admission, "IDLE_MAX", 1.0)
+    with without_a_quorum(tmp_path / "nodes") as node:
+        done = run(node, "backup", tmp_path / "b")
+    assert done.exit_code == 0 and "may lack the newest writes" in done.stderr
+
+
 def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A backup whose node says nothing any more is given up, as no answer in time, and nothing is left of it."""
+    """If the node falls silent during a backup, the command gives up with exit status 6 and leaves no file behind."""
     monkeypatch.setattr("replidict.client.SILENCE", 1.0)
     nodes[0][KEY] = os.urandom(2_000_000)
     with through_proxy(str(nodes[0].status().address), 1_000_000) as address:
@@ -475,7 +577,7 @@ def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch
 
 @contextmanager
 def through_proxy(address: str, most: int) -> Iterator[str]:
-    """Another address of a node, by which it says only so many bytes, and then nothing."""
+    """Another address for the node, which passes on its first `most` bytes and then nothing more."""
     host, _, port = address.rpartition(":")
     with socket.create_server(("127.0.0.1", 0)) as listening:
 
@@ -497,7 +599,7 @@ def through_proxy(address: str, most: int) -> Iterator[str]:
 
 
 def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
-    """What takes long shows how far it is, on a terminal, and never among what it prints."""
+    """Progress is shown on a terminal, and never on standard output."""
     ours, theirs = pty.openpty()
     settings = environment({"REPLIDICT_NODE": str(nodes[0].status().address)})
     done = subprocess.run(
@@ -514,7 +616,7 @@ def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
 
 
 def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every kind of operation is measured, alone and side by side, and nothing of it stays."""
+    """`bench` measures each operation with one connection and with several, and leaves no keys behind."""
     monkeypatch.setattr(bench, "KEYS", 5)
     said = json.loads(out(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json"))
     assert [(each["operation"], each["connections"]) for each in said["results"]] == [
@@ -525,7 +627,7 @@ def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_bench_that_is_interrupted_leaves_nothing(nodes: list[Dict]) -> None:
-    """Ctrl-C while it writes: its keys are removed all the same, and the exit status is 130."""
+    """If `bench` is interrupted with Ctrl-C, it still removes its keys, and the exit status is 130."""
     before = nodes[0].snapshot()
     status, said = interrupted(
         "bench", "--seconds", "60", "--node", str(nodes[0].status().address),
@@ -537,7 +639,7 @@ def test_bench_that_is_interrupted_leaves_nothing(nodes: list[Dict]) -> None:
 
 
 def test_bench_that_fails_says_why(tmp_path: Path) -> None:
-    """Without a majority it ends, with what the first operation ended with."""
+    """Without a majority, `bench` ends with the error of its first operation."""
     addresses = free_addresses(3)
     with open_member(tmp_path, addresses, 0):
         done = run(addresses[0], "bench", "--seconds", "0.1", "--timeout", "0.3", "--connections", "1")

@@ -1,4 +1,4 @@
-"""`export` and `import`: a file gives back an equal dict, and what people have is read, or refused in words."""
+"""`export` and `import`: an export gives back an equal dict, and other files are read or refused with a reason."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pickle
 import sys
 import threading
 import time
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing
 from decimal import Decimal
@@ -22,15 +23,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.command import transfer
+from replidict.command.keys import _pages
 from replidict.command.output import ints_of_any_size
 from replidict.command.transfer import BATCH, BEGIN, END, Checked, InvalidFile, Output, entries_of, from_line, to_tagged
 from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode
 from replidict.protocol import client_messages as msg
 from replidict.server import request_handler
-from replidict.transport import handshake
+from replidict.transport import admission, handshake
 from replidict.version import Release
-from tests.clusters import Dict, cluster
+from tests.clusters import Dict, cluster, wait_until, wire_of
 from tests.test_client import client_of
 from tests.test_codec import keys, same, values
 from tests.test_command_online import out, run
@@ -38,7 +40,7 @@ from tests.test_command_online import out, run
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Dict]:
-    """A node by itself."""
+    """A cluster of one node."""
     with cluster(tmp_path / "node", 1, timeout=30) as nodes:
         yield nodes[0]
 
@@ -48,25 +50,25 @@ def node(tmp_path: Path) -> Iterator[Dict]:
 
 @given(values)
 def test_every_value_has_a_line(value: Any) -> None:
-    """Any value is written as one line of plain ASCII, and read from it with all its types."""
+    """Every value is written as one line of printable ASCII, and read back with the same types."""
     line = json.dumps(to_tagged(value), allow_nan=False)
     assert line.isascii() and line.isprintable()
     assert same(from_line(line), value)
 
 
 def test_what_json_has_stands_there_as_it_is() -> None:
-    """Other programs can read the values that JSON has, and guess the others."""
+    """Values that JSON has are written as plain JSON, for other programs. The others have a tag with their type."""
     plain = {"text": "Grüße\n", "big": 2**70, "list": [1, -0.5, None, True], "$": {"a": {}}, "$date": 1}
     assert to_tagged(plain) is not plain and to_tagged(plain) == plain
     assert to_tagged((1, b"\xff")) == {"$tuple": [1, {"$bytes": "/w=="}]}
     assert to_tagged({"$date": 1}) == {"$dict": [["$date", 1]]}
 
 
-def read(data: bytes, prefix: str = "", **limits: int) -> list[tuple[Any, Any, float | None]]:
-    """What `import` would write, in order."""
-    known = msg.LimitsAnswer(1, limits.get("key_bytes", 1000), limits.get("value_bytes", 10_000))
+def read(data: bytes, prefix: str = "") -> list[tuple[Any, Any, float | None]]:
+    """The keys, values and ttls that `import` would write, in order."""
+    limits = msg.LimitsAnswer(1, 1000, 10_000)
     with closing(Checked()) as checked:
-        for _ in checked.add(entries_of(io.BytesIO(data)), prefix, known):
+        for _ in checked.add(entries_of(io.BytesIO(data)), prefix, limits):
             pass
         found = [entry for batch in checked.batches() for entry in batch]
     return [(decode(entry.key), decode(entry.value or b""), entry.ttl) for entry in found]
@@ -78,7 +80,7 @@ ttls = st.none() | st.floats(0.001, 1e9)
 @settings(derandomize=True)
 @given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
 def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
-    """Keys and values of every type come back, in order and with their time to live."""
+    """Keys and values of all types come back, in the same order and with their ttl."""
     lines = [
         transfer.line_of(msg.EncodedEntry(encode(key), encode(value), ttl)) for key, (value, ttl) in entries.items()
     ]
@@ -103,17 +105,17 @@ def test_from_one_cluster_to_another(node: Dict, tmp_path: Path) -> None:
 
 
 def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is written, removed or prolonged while the export is on its way changes nothing of it."""
+    """An export contains the state at one moment. Keys that change while it is being sent don't affect it."""
     monkeypatch.setattr(request_handler, "PIECE_BYTES", 1)
     node.set_many({str(number): bytes(100_000) for number in range(200)}, ttl=500)
     with client_of(node, "plain", timeout=30) as client:
-        parts = client.stream(lambda i, t: msg.ExportRequest(i, t, ""))
-        entries = list(next(parts).entries)  # type: ignore[union-attr]
+        parts = client.stream(lambda i, t: msg.ExportRequest(i, t, ""), msg.EntriesAnswer)
+        entries = list(next(parts).entries)
         node.set("0", "later")
         node.expire("100", None)
         node.delete("199")
         node.set("200", "later")
-        entries += [entry for part in parts for entry in part.entries]  # type: ignore[union-attr]
+        entries += [entry for part in parts for entry in part.entries]
     assert [(decode(entry.key), decode(entry.value or b"")) for entry in entries] == [
         (str(number), bytes(100_000)) for number in range(200)
     ]
@@ -121,7 +123,7 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pager that shows the first page for minutes keeps no node waiting, and misses nothing."""
+    """A pager that shows the first page for minutes doesn't keep the node waiting, and still gets everything."""
     monkeypatch.setattr(transfer, "PATIENCE", 0.01)
     ours, theirs = os.pipe()
     with open(theirs, "w") as standard, open(ours, "rb") as pager:
@@ -134,6 +136,33 @@ def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -
         finishing.start()
         assert pager.read(3 * len(data)) == 3 * data
         finishing.join()
+
+
+def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reader that never pauses for long, but is slow, doesn't keep the node waiting either."""
+    monkeypatch.setattr(transfer, "PATIENCE", 0.1)
+    ours, theirs = os.pipe()
+    written = threading.Event()
+    read_before = []
+
+    def read_slowly() -> None:
+        count = 0
+        while not written.wait(0.01):
+            count += len(os.read(ours, 4096))
+        read_before.append(count)
+        while os.read(ours, 1 << 20):
+            pass
+
+    reader = threading.Thread(target=read_slowly)
+    with open(theirs, "w") as standard:
+        monkeypatch.setattr(sys, "stdout", standard)
+        reader.start()
+        (output := Output()).write(bytes(1_000_000))
+        written.set()
+        output.finish()
+    reader.join()
+    os.close(ours)
+    assert read_before[0] < 500_000
 
 
 # -- what people have -------------------------------------------------------------------------------------------------
@@ -157,12 +186,12 @@ CLEAN = [("title", "Grüße", None), ("smtp", {"port": 25}, None), ("big", 90071
     ],
 )
 def test_settings_as_they_are_saved(data: bytes) -> None:
-    """However editors, shells and Windows save a file, its keys and values are the same."""
+    """A settings file has the same keys and values, however editors, shells and Windows save it."""
     assert read(data) == CLEAN
 
 
 def test_many_objects_take_linear_time() -> None:
-    """A file with one object on each line is read in a second or so, not in half a minute."""
+    """A file with 100,000 objects, one on each line, is read in about a second, not in half a minute."""
     data = b"".join(b'{"%d": 1}\n' % number for number in range(100_000))
     began = time.thread_time()
     assert [entry.line for entry in entries_of(io.BytesIO(data))] == [*range(1, 100_001)]
@@ -170,7 +199,7 @@ def test_many_objects_take_linear_time() -> None:
 
 
 def test_values_that_json_has_no_name_for() -> None:
-    """NaN and infinity, as Python writes them, and the times of TOML come in as they are meant."""
+    """NaN and infinity can be imported as Python writes them in JSON, and so can the dates and floats of TOML."""
     assert same(read(b'{"a": NaN, "b": -Infinity}'), [("a", math.nan, None), ("b", -math.inf, None)])
     assert read(b"a = inf\nb = 2026-12-24") == [("a", math.inf, None), ("b", dt.date(2026, 12, 24), None)]
     assert read(b"a = 1_000.0e20\nb = 1e23") == [("a", 1e23, None), ("b", 1e23, None)]
@@ -195,7 +224,7 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't keep the part at .*: it is nested more than"),
         ("a: 1\nb: 2", "neither a JSON object nor TOML: .*line 1"),
         ('[{"a": 1}]', "it is a JSON list"),
-        ('{"a": "' + "x" * 20_000 + '"}', "line 1: the value of 'a' has 20,0.. bytes, and the node takes 10,000"),
+        ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
         (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
         (
             EXPORT % '{"key": 1, "value": 2}\n{"key": 1.0, "value": 2}',
@@ -206,6 +235,8 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         (EXPORT % '{"key": "b"}', "line 3: an entry must have a key and a value"),
         (EXPORT % '{"key": "b", "value": 1, "ttl": 0}', "line 3: ttl must be a number of seconds above 0"),
         (EXPORT % '{"key": "b", "value": {"$date": "soon"}}', "line 3: 'soon' is not a valid date"),
+        (EXPORT % '{"key": "b", "value": {"$time": 5}}', "line 3: 5 is not a valid time"),
+        (EXPORT % '{"key": "b", "value": {"$time": "10:00[No/Where]"}}', "line 3: .* not a valid time: .*No/Where"),
         (EXPORT % '{"key": "b", "value": {"$colour": "red"}}', "line 3: unknown type \\$colour"),
         (EXPORT % '{"key": [1], "value": 2}', "line 3: .*a key can't hold a list"),
         (EXPORT % '{"key": "b', "line 3: Unterminated string starting at: "),
@@ -221,14 +252,14 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
     ],
 )
 def test_what_is_wrong_is_told_with_its_line(text: str, why: str) -> None:
-    """What can't be read without a guess is refused, and the error names line and cause."""
+    """A file that can't be read without guessing is refused, and the error names the line and the cause."""
     with ints_of_any_size(), pytest.raises(InvalidFile, match=why):
         read(text.encode())
 
 
 def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
-    """A pattern where a prefix is wanted, and an exported entry without its first line, are taken as they are; a hint
-    says what else could be meant."""
+    """`import` reads an exported entry without its first line as plain JSON, and `export` takes a pattern for a prefix.
+    Both print a hint at what was probably meant."""
     (file := tmp_path / "entry").write_text('{"key": "a", "value": 1}')
     done = run(node, "import", str(file))
     assert dict(node.snapshot()) == {"key": "a", "value": 1} and "put the line" in done.stderr
@@ -236,7 +267,7 @@ def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
 
 
 def test_another_encoding_is_told() -> None:
-    """A file in a code page of Windows is refused where the first letter is that would be misread."""
+    """Files in a Windows code page, damaged UTF-16 and pickles are refused, and the error says what to do."""
     with pytest.raises(InvalidFile, match=r"line 2: .* is not UTF-8: save the file as UTF-8"):
         read('{"a": 1,\n"title": "Grüße"}'.encode("cp1252"))
     with pytest.raises(InvalidFile, match="this is a pickle: save what is in it as JSON"):
@@ -246,7 +277,7 @@ def test_another_encoding_is_told() -> None:
 
 
 def test_keys_that_are_equal_only_by_chance() -> None:
-    """Two keys with the same hash are not the same key."""
+    """Different keys with the same hash are not duplicates."""
     assert hash(-1) == hash(-2)
     assert [key for key, _, _ in read((EXPORT % '{"key": -1, "value": 1}\n{"key": -2, "value": 2}').encode())] == [
         "a", -1, -2,
@@ -254,7 +285,7 @@ def test_keys_that_are_equal_only_by_chance() -> None:
 
 
 def test_exports_can_be_filtered_and_joined() -> None:
-    """`grep`, `jq` and `cat` make a file that can be imported, too."""
+    """Exports that were processed with `grep`, `jq` or `cat` can still be imported."""
     other = (EXPORT % '{"key":"c","value":3}').replace('"a"', '"b"').replace(": ", ":")
     assert [key for key, _, _ in read((EXPORT % "" + other).encode())] == ["a", "b", "c"]
 
@@ -263,7 +294,7 @@ def test_exports_can_be_filtered_and_joined() -> None:
 
 
 def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
-    """The whole file is checked before the first write, also against the limits of the node."""
+    """The whole file is checked before the first write, also against the node's limits."""
     node["a"] = "kept"
     lines = "".join(json.dumps({f"k{number}": number}) + "\n" for number in range(3 * BATCH))
     for wrong in ('{"k5": 1}', json.dumps({"large": "x" * 5_000_000}), "{"):
@@ -274,7 +305,7 @@ def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
 
 
 class NoFive:
-    """A program's codec, which can't keep everything."""
+    """A codec of the program that can't encode every value."""
 
     def encode(self, value: Any) -> bytes:
         if value == 5:
@@ -285,7 +316,7 @@ class NoFive:
 
 
 def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then some keys are written, and the error says how many; if it is none, that is an error like any other."""
+    """If some keys were written before the error, it says how many. If none were, it is an ordinary error."""
     monkeypatch.setattr(transfer, "BATCH", 2)
     with cluster(tmp_path, 1, codec=NoFive()) as (node,):
         failed = run(node, "import", "-", given=b'{"a": 1, "b": 2, "c": 3, "d": 5, "e": 6}')
@@ -297,20 +328,46 @@ def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkey
         assert failed.exit_code == 1 and failed.stderr == "Error: 'c': no five\n"
 
 
+def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error says how many keys are written, and the exit status is 4, not 130."""
+
+    def batches(checked: Checked) -> Iterator[list[msg.EncodedEntry]]:
+        yield next(all_batches(checked))
+        raise KeyboardInterrupt
+
+    all_batches = Checked.batches
+    monkeypatch.setattr(transfer, "BATCH", 2)
+    monkeypatch.setattr(Checked, "batches", batches)
+    failed = run(node, "import", "-", given=b'{"a": 1, "b": 2, "c": 3}')
+    assert failed.exit_code == 4 and "2 of 3 keys are written" in failed.stderr and "interrupted" in failed.stderr
+
+
 # -- the others -------------------------------------------------------------------------------------------------------
 
 
 def test_keys_with_their_values(node: Dict) -> None:
-    """`keys --values` shows both, and no text breaks a line or the terminal."""
+    """`keys --values` prints a key and its value on each line, with control characters escaped."""
     node.update({"b\n": "\x1b[2J", "a": {"x": (1,)}, 1: b"\xff"})
     assert out(node, "keys", "--values") == "a\t{'x': (1,)}\n'b\\n'\t'\\x1b[2J'\n1\tb'\\xff'\n"
     assert out(node, "keys", "--values", "--limit", "1", "--after", "a") == "'b\\n'\t'\\x1b[2J'\n"
     assert json.loads(out(node, "keys", "--values", "--json", "a")) == {"entries": [{"key": "a", "value": {"x": [1]}}]}
 
 
+def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node disconnects a client whose output nobody reads. Once somebody reads on, the remaining keys follow."""
+    node.update({number: bytes(1_000_000) for number in range(30)})  # more than the sockets hold
+    found = _pages(lambda: client_of(node, "plain"), True, "", None, None, True)
+    listed = [next(found)]
+    with monkeypatch.context() as impatient:
+        impatient.setattr(admission, "STALL_MAX", 0.1)
+        wait_until(lambda: not len(wire_of(node).clients), "the node has disconnected it")
+    listed += found
+    assert [decode(entry.key) for entry in listed] == list(range(30))
+
+
 def test_delete_everything_with_a_prefix(node: Dict) -> None:
-    """`delete --prefix` is one change, and counts the keys; an empty prefix, as of a variable that is not set, is
-    refused."""
+    """`delete --prefix` removes all keys in one change and prints their number. An empty prefix is refused, because it
+    may come from a variable that is not set."""
     node.update({"a/1": 1, "a/2": 2, "b": 3, 1: 4})
     revision = node.status().revision
     assert out(node, "delete", "--prefix", "a/") == "2 keys removed\n"
@@ -322,7 +379,7 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
 
 
 def test_an_older_node_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a node of 0.2.0 does not know is not sent to it: it would hang up without a word."""
+    """Release 0.2.0 would disconnect at a request that it doesn't know, so the command refuses to send one."""
     with monkeypatch.context() as older, cluster(tmp_path, 1) as (node,):
         older.setattr(handshake, "THIS", Release(2, "0.2.0"))
         for words in (["export"], ["import", "-"], ["keys", "--values"], ["delete", "--prefix", "a"]):
@@ -330,3 +387,14 @@ def test_an_older_node_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
             assert refused.exit_code == 1 and "runs replidict 0.2.0, which can't do this" in refused.stderr, words
             assert refused.stdout == ""
         assert out(node, "keys") == ""
+
+
+def test_a_long_string_takes_little_memory() -> None:
+    """Reading a settings file takes a few times its size, also if it consists of one string."""
+    text = json.dumps({"a": "\n" * 500_000}).encode()
+    tracemalloc.start()
+    try:
+        assert len(list(entries_of(io.BytesIO(text)))) == 1
+        assert tracemalloc.get_traced_memory()[1] < 15 * len(text)
+    finally:
+        tracemalloc.stop()

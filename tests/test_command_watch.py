@@ -1,4 +1,4 @@
-"""`replidict watch`, and the part of the protocol under it: real processes and nodes in this one."""
+"""`replidict watch` and the requests that it sends. The command runs in its own process, the nodes in this one."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from replidict import HistoryLost, Options
+from replidict import HistoryLost, Options, SecurityError
 from replidict.client import Client, Seen, follow
 from replidict.machine.codec import decode, decode_key, encode, encode_key
 from replidict.protocol.client_messages import EncodedEvent, EventsAnswer, WatchRequest
@@ -28,7 +29,7 @@ from tests.test_command_online import run
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Dict]]:
-    """Two embedded nodes, of one cluster."""
+    """A cluster of two nodes in this process."""
     with cluster(tmp_path / "nodes", 2, timeout=30) as opened:
         yield opened
 
@@ -39,7 +40,7 @@ def address(node: Dict) -> str:
 
 @dataclass
 class Tail:
-    """A `replidict watch` that runs."""
+    """A running `replidict watch`."""
 
     process: subprocess.Popen[bytes]
     output: int
@@ -47,7 +48,7 @@ class Tail:
 
     @property
     def lines(self) -> list[str]:
-        """What it has printed."""
+        """The lines that it has printed so far."""
         return os.pread(self.output, 1 << 20, 0).decode().splitlines()
 
     @property
@@ -57,7 +58,7 @@ class Tail:
 
 @contextmanager
 def tail(node: str, *arguments: str) -> Iterator[Tail]:
-    """Run it until this ends."""
+    """Run `replidict watch` until the block ends."""
     command = [COMMAND, "watch", "--node", node, *arguments]
     with (
         TemporaryFile() as output,
@@ -76,8 +77,8 @@ def prints(running: Tail, *lines: str) -> None:
 
 
 def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
-    """A line for each change of a key, of all, of one or of those with a prefix; with --json, a line a command. Ctrl-C
-    ends it."""
+    """`watch` prints a line for each change of a key: of all keys, of one, or of those with a prefix. With `--json`, it
+    prints a line for each command. Ctrl-C ends it."""
     node = address(nodes[1])
     with (
         tail(node, "--after", "0") as everything, tail(node, "a") as one,
@@ -109,9 +110,9 @@ def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
 
 
 def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A value that JSON can't represent, or that this machine can't decode, is null with the reason in `unshown`, or a
-    warning without --json. The changes after it are printed."""
-    unknown = b"\xc1"  # never begins a value
+    """If JSON can't represent a value, or this machine can't decode it, it is printed as null with the reason in
+    `unshown`. Without `--json`, a value that can't be decoded causes a warning. Later changes are still printed."""
+    unknown = b"\xc1"  # no value begins with this byte
     values = [encode({1: 2}), unknown, encode("x")]
     changes = [
         Seen(revision, [EncodedEvent("set", encode_key("k"), value, None)]) for revision, value in enumerate(values, 1)
@@ -129,7 +130,7 @@ def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_it_goes_on_with_another_node(tmp_path: Path) -> None:
-    """When its node is gone, it goes on with another one, and nothing is missing or told twice."""
+    """When its node is gone, `watch` continues with another one, and no change is missing or repeated."""
     with cluster(tmp_path, timeout=60) as nodes:
         leader = leader_of(nodes)
         others = [node for node in nodes if node is not leader]
@@ -151,7 +152,7 @@ def connected(node: str) -> Client:
 
 
 def seen(node: Dict, count: int, **what: Any) -> list[Seen]:
-    """The first changes that `follow` yields, without those that only say how far it is."""
+    """The first `count` changes that `follow` yields, without mere reports of progress."""
     found = []
     first = address(node)
     asked: dict[str, Any] = {"key": None, "prefix": None, "after": 0, "moved": lambda why, to: None} | what
@@ -165,8 +166,21 @@ def seen(node: Dict, count: int, **what: Any) -> list[Seen]:
     return found
 
 
+def test_why_nobody_lets_it_in(tmp_path: Path) -> None:
+    """If the node is gone and the other members refuse the client's credentials, the error gives that reason."""
+    with cluster(tmp_path, 1) as nodes:
+        first, refused = connected(address(nodes[0])), SecurityError("the certificate has expired")
+        first.timeout = 0.1
+        changes = follow(
+            Mock(side_effect=[first, *[refused] * 9]), key=None, prefix=None, after=None, moved=lambda why, to: None
+        )
+        assert next(changes).events == []
+    with pytest.raises(SecurityError, match=r"no member can be reached .*; the certificate has expired"):
+        list(changes)
+
+
 def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command whose events need many frames, because of the values before, is one change for the client."""
+    """A command whose events need several messages is still one change for the client."""
     monkeypatch.setattr(request_handler, "PART_BYTES", 5_000)
     pairs = {f"key {number}": "x" * 900 for number in range(100)}
     nodes[0].update(pairs)
@@ -179,19 +193,19 @@ def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch:
 
 
 def test_progress_is_told(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that watches what does not change still learns how far it is, so that it need not ask for old changes
-    when it goes on elsewhere."""
+    """A client that watches keys without changes still learns the current revision. So it doesn't have to ask for old
+    changes when it continues with another node."""
     monkeypatch.setattr(request_handler, "LOOK_SECONDS", 0.05)
     with connected(address(nodes[0])) as client:
-        parts = client.stream(lambda i, t: WatchRequest(i, t, encode_key("quiet"), None, None))
+        parts = client.stream(lambda i, t: WatchRequest(i, t, encode_key("quiet"), None, None), EventsAnswer)
         assert isinstance(first := next(parts), EventsAnswer) and first.revision == 0
         nodes[0]["loud"] = 1
         assert isinstance(part := next(parts), EventsAnswer) and (part.revision, part.events) == (1, [])
 
 
 def test_what_is_refused(tmp_path: Path) -> None:
-    """A revision that is not remembered, or is of another cluster, both ways to choose keys, and nobody there: each
-    says so. `HistoryLost` reaches a client with `oldest` and `current`."""
+    """`watch` says why it can't go on: the revision is too old or from another cluster, a key and a prefix were both
+    given, or no node can be reached. `HistoryLost` reaches a client with `oldest` and `current`."""
     with open_member(tmp_path, free_addresses(1), 0, options=Options(history_entries=2)) as node:
         for number in range(5):
             node["k"] = number

@@ -1,4 +1,4 @@
-"""The console blocks of the pages about the command: run as they stand, and what they say is what is printed."""
+"""The console examples in the documentation: each command is run, and must print what the page shows."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ PAGES = ["README.md", "docs/command.md", "docs/http.md", "docs/operations.md"]
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_page_runs_as_it_stands(name: str, tmp_path: Path) -> None:
-    """Each command of a page, in order, in one shell, against real nodes, prints what the page shows."""
+    """When a page's commands are run in order, in one shell and with real nodes, each prints what the page shows."""
     check(ROOT / name, tmp_path)
 
 
 def test_every_command_is_told() -> None:
-    """Each command of `replidict` is run in docs/command.md, and every exit status is explained there."""
+    """docs/command.md has an example for every subcommand, and explains every exit status."""
     page = (ROOT / "docs" / "command.md").read_text()
     said = " ".join(step.command for step in steps_of(page))
     assert [name for name in main.commands if not re.search(rf"replidict {name}\b", said)] == []
@@ -34,7 +34,7 @@ def test_every_command_is_told() -> None:
 
 
 def test_all_of_http_is_told() -> None:
-    """Every path, parameter and type of error is told in docs/http.md, with its status and title."""
+    """docs/http.md describes every path and parameter, and every type of error with its status and title."""
     page = (ROOT / "docs" / "http.md").read_text()
     for name, (status, title) in PROBLEMS.items():
         assert f"| `{name}` | {status} | {title} |" in page
@@ -46,7 +46,7 @@ def test_all_of_http_is_told() -> None:
 
 
 def test_what_is_compared() -> None:
-    """What differs from run to run is left out of the comparison; what a command says is not."""
+    """The comparison ignores what differs from run to run, such as ids and times, and nothing else."""
     one = "node  localhost:9001 (22d46898adf5464ba2d41f308f8dce1d)\nterm  1\ncontent  4 keys\n"
     assert form(one) == form(one.replace("22d4", "33d4").replace("term  1", "term   7"))
     assert form(one) != form(one.replace("4 keys", "5 keys"))

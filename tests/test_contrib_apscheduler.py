@@ -1,4 +1,4 @@
-"""The job store for APScheduler: held to APScheduler's own tests, and what it promises beyond them."""
+"""The job store for APScheduler: APScheduler's own tests, and what the store promises beyond them."""
 
 from __future__ import annotations
 
@@ -23,8 +23,18 @@ from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from replidict import ClosedError, DecodingError, DiskFull, EncodingError, OutcomeUnknown, ReadTimeout, ReplicatedDict
+from replidict import (
+    ClosedError,
+    DecodingError,
+    DiskFull,
+    EncodingError,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplicatedDict,
+)
 from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.machine.codec import DEFAULT_CODEC
 from replidict.testing import Cluster, fail_next
 from tests.test_contrib_opened import results_of
 
@@ -37,14 +47,26 @@ PAST = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
 
 
 class Thing:
-    """What no dict keeps."""
+    """An object that can't be encoded."""
 
     def method(self) -> None:
-        """What a job may do."""
+        """A method that a job may call."""
 
 
 def nothing(*arguments: object, **named: object) -> None:
-    """What jobs do here."""
+    """The function of most jobs here."""
+
+
+class Older:
+    """The codec of a machine that can't decode jobs with "unknown here" in them, until `updated` is set."""
+
+    updated = False
+    encode = staticmethod(DEFAULT_CODEC.encode)
+
+    def decode(self, data: bytes) -> Any:
+        if b"unknown here" in data and not self.updated:
+            raise ValueError("no such time zone")
+        return DEFAULT_CODEC.decode(data)
 
 
 def job(name: str, **options: Any) -> Job:
@@ -66,7 +88,7 @@ def job(name: str, **options: Any) -> Job:
 
 @contextmanager
 def scheduler_with(store: ReplidictJobStore) -> Iterator[tuple[BackgroundScheduler, queue.Queue[str]]]:
-    """A scheduler that runs, and the jobs that it has run."""
+    """A running scheduler, and the ids of the jobs that it has run."""
     scheduler, ran = BackgroundScheduler(timezone="UTC"), queue.Queue[str]()
     scheduler.add_listener(lambda event: ran.put(event.job_id), EVENT_JOB_EXECUTED)
     scheduler.add_jobstore(store)
@@ -79,7 +101,7 @@ def scheduler_with(store: ReplidictJobStore) -> Iterator[tuple[BackgroundSchedul
 
 
 def test_the_tests_of_apscheduler(tmp_path: Path) -> None:
-    """APScheduler's tests of job stores pass, with pickle and without; only a method of an object needs pickle."""
+    """APScheduler's tests of job stores pass, with pickle and without it, except that bound methods need pickle."""
     cases = results_of("apscheduler", tmp_path)
     bad = {name: text for name, text in cases if text}
     need_pickle = {f"test_add_callable_instance_method_job[plain-{zone}]" for zone in ("pytz", "zoneinfo")}
@@ -103,7 +125,7 @@ TRIGGERS: list[BaseTrigger] = [
 
 @pytest.mark.parametrize("trigger", TRIGGERS, ids=str)
 def test_triggers_need_no_pickle(replidict_dict: Dict, trigger: BaseTrigger) -> None:
-    """Each of APScheduler's own triggers is kept as plain values, and fires when it would have fired."""
+    """Each of APScheduler's triggers is stored without pickle, and the restored one fires at the same times."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("it", trigger=trigger, args=(1, "a"), kwargs={"b": [2]}))
     found = store.lookup_job("it")
@@ -121,7 +143,7 @@ def test_triggers_need_no_pickle(replidict_dict: Dict, trigger: BaseTrigger) -> 
 
 
 def test_jitter_is_kept(replidict_dict: Dict) -> None:
-    """What is drawn at random by a trigger is drawn from as much as before."""
+    """Triggers keep their `jitter`, also within other triggers."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("it", trigger=OrTrigger([IntervalTrigger(hours=1, timezone="UTC", jitter=7)], jitter=9)))
     found: Any = store.lookup_job("it")
@@ -129,11 +151,12 @@ def test_jitter_is_kept(replidict_dict: Dict) -> None:
 
 
 def test_pickle_is_asked_for(replidict_dict: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """What needs pickle is refused, in words; what was pickled is read only where that was allowed, and stays."""
+    """A job that needs pickle is refused unless the store has `pickle=True`. Other stores neither read pickled jobs nor
+    delete them."""
     plain, pickling = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict, pickle=True)
 
     class Own(DateTrigger):
-        """A trigger of the application's."""
+        """A trigger that the application defines."""
 
     for refused in (job("it", args=(Thing(),)), job("it", func=Thing().method), job("it", trigger=Own())):
         with pytest.raises(EncodingError, match=r"the job 'it' can't be stored: .* ReplidictJobStore\(pickle=True\)"):
@@ -149,7 +172,7 @@ def test_pickle_is_asked_for(replidict_dict: Dict, caplog: pytest.LogCaptureFixt
 
 
 def test_what_can_not_be_restored_here_stays(replidict_dict: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """A job whose function this process lacks is left to those that have it, and is told of once."""
+    """A job whose function doesn't exist in this process is left for other processes, and logged once."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("newer"))
     store.add_job(job("known", next_run_time=NOW))
@@ -164,8 +187,67 @@ def test_what_can_not_be_restored_here_stays(replidict_dict: Dict, caplog: pytes
     ]
 
 
+def test_a_job_that_can_not_be_decoded_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    """If this machine can't decode one job, the scheduler logs that once, runs the others, and still notices at once
+    when another process adds one. All jobs can be removed."""
+    with Cluster(1, codec=Older()) as cluster:
+        d = cluster[0]
+        other = ReplidictJobStore(d)
+        with scheduler_with(ReplidictJobStore(d, leader="jobs")) as (_, ran):
+            other.add_job(job("unknown here", next_run_time=None))
+            for name in ("one", "two"):
+                other.add_job(job(name, trigger=DateTrigger(PAST)))
+                assert ran.get(timeout=WITHIN) == name
+            assert "unknown here" not in [each.id for each in other.get_all_jobs()]
+        told = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+        assert told == ['Unable to restore job "apscheduler/unknown here" here -- leaving it'] * 2  # one for each store
+        other.remove_all_jobs()
+        assert len(d) == 0
+
+
+def test_a_job_that_can_not_be_decoded_is_tried_again() -> None:
+    """While there is a job that can't be decoded, the scheduler looks for due jobs every minute."""
+    codec, later = Older(), dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
+    with Cluster(1, codec=codec) as cluster:
+        store = ReplidictJobStore(cluster[0])
+        store.add_job(job("unknown here", next_run_time=later))
+
+        def is_tried_again() -> bool:
+            at = store.get_next_run_time()
+            return at is not None and at < dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)
+
+        assert is_tried_again()
+        store.add_job(job("known", next_run_time=later))
+        assert is_tried_again()
+        codec.updated = True
+        assert len(store.get_all_jobs()) == 2 and store.get_next_run_time() == later
+        codec.updated = False
+        assert is_tried_again()
+        store.remove_job("unknown here")
+        assert store.get_next_run_time() == later
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_job_that_can_no_longer_be_decoded_stops_no_other(fails: bool) -> None:
+    """While a job runs, another process changes it so that it can't be decoded here. The other jobs still run, even if
+    the next run time of this one could not be stored before the change."""
+    with Cluster(1, codec=Older()) as cluster:
+        store = ReplidictJobStore(cluster[0])
+        store.add_job(job("first"))
+        (due,) = store.get_due_jobs(NOW)
+        due.next_run_time = NOW
+        if fails:
+            fail_next(cluster[0], NotCommitted)
+            store.update_job(due)
+        ReplidictJobStore(cluster[0]).update_job(job("first", args=("unknown here",)))
+        if not fails:
+            store.update_job(due)
+        store.add_job(job("second"))
+        assert [each.id for each in store.get_due_jobs(NOW)] == ["second"]
+
+
 def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
-    """A scheduler that has run a job moves it on only if it is as it was; it neither brings back a job nor a time."""
+    """A scheduler that has run a job changes its run time only if nobody else has, and restores no removed job."""
     late, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
     for name in ("moved", "removed", "changed", "done", "as it was"):
         late.add_job(job(name))
@@ -183,7 +265,7 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
     for name in ("moved", "removed", "changed", "as it was"):
         due[name].next_run_time = PAST + dt.timedelta(hours=1)
         late.update_job(due[name])
-    late.remove_job("done")  # it has run for the last time; that it is gone is no error in the scheduler's loop
+    late.remove_job("done")  # after its last run: in the scheduler's loop, a missing job is no error
     found = {each.id: each for each in other.get_all_jobs()}
     assert {name: each.next_run_time for name, each in found.items()} == {
         "moved": NOW, "changed": PAST + dt.timedelta(hours=1), "as it was": PAST + dt.timedelta(hours=1)
@@ -194,7 +276,7 @@ def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
 
 
 def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
-    """A job that has run while another process was changing it keeps its next run time, unless that was changed."""
+    """If a job runs while another process changes it, its new run time is kept, unless the change sets another one."""
     leader, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
     leader.add_job(job("it"))
     (due,) = leader.get_due_jobs(NOW)
@@ -213,7 +295,7 @@ def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
 
 
 def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
-    """When a job has run and the disk has no room for its next run time, nothing runs until that is stored."""
+    """If a job's next run time can't be stored because the disk is full, nothing is due until it has been."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("hourly"))
     store.add_job(job("once"))
@@ -231,8 +313,8 @@ def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
 
 
 def test_a_node_that_stops_does_not_end_the_scheduler(replidict_dict: Dict) -> None:
-    """When the node stops while a job is handled, APScheduler hears of it only from `get_due_jobs`: elsewhere, an
-    exception ends its thread, and with it the jobs of all other stores."""
+    """If the node stops while a job is handled, only `get_due_jobs` raises an exception. From other methods, it would
+    end APScheduler's thread, and with it the jobs of all other stores."""
     store = ReplidictJobStore(replidict_dict)
     store.add_job(job("hourly"))
     (due,) = store.get_due_jobs(NOW)
@@ -246,7 +328,7 @@ def test_a_node_that_stops_does_not_end_the_scheduler(replidict_dict: Dict) -> N
 
 
 def test_nothing_is_due_for_who_is_cut_off() -> None:
-    """A scheduler that reaches no majority runs nothing, and says so to APScheduler, which tries again."""
+    """Without a majority, `get_due_jobs` raises an error, so nothing runs, and APScheduler tries again."""
     with Cluster(3, timeout=3.0) as cluster:
         store = ReplidictJobStore(cluster[0])
         store.add_job(job("it"))
@@ -257,7 +339,7 @@ def test_nothing_is_due_for_who_is_cut_off() -> None:
 
 
 def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
-    """Each job runs in the leader's scheduler, wherever it was added, and in another one when the leader is gone."""
+    """Jobs run only in the leader's scheduler, wherever they were added. When it shuts down, another one takes over."""
     a, b = (ReplidictJobStore(replidict_cluster[i], leader="jobs") for i in (0, 1))
     with scheduler_with(a) as (first, ran_first):
         first.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
@@ -276,7 +358,7 @@ def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
 
 
 def test_a_store_may_open_its_dict(tmp_path: Path) -> None:
-    """Given the arguments of a dict, the store opens and closes it, also when its scheduler is started again."""
+    """A store that is given the arguments of a dict opens and closes it, even if its scheduler starts again."""
     store = ReplidictJobStore(path=tmp_path / "jobs", leader="jobs", pickle=True)
     for _ in range(2):
         store.start(BackgroundScheduler(timezone="UTC"), "default")
@@ -288,7 +370,7 @@ def test_a_store_may_open_its_dict(tmp_path: Path) -> None:
 
 
 def test_the_dict_may_be_one_for_coroutines(replidict_dict: Dict) -> None:
-    """A store over what `replidict.aio.open` gives stores its jobs there."""
+    """A store accepts a dict from `replidict.aio.open`, and refuses what is not a dict."""
     given: Any = replidict_dict.aio
     ReplidictJobStore(given).add_job(job("it"))
     assert list(replidict_dict) == ["apscheduler/it"]
@@ -299,7 +381,7 @@ def test_the_dict_may_be_one_for_coroutines(replidict_dict: Dict) -> None:
 
 
 def test_an_interval_goes_on(replidict_dict: Dict) -> None:
-    """A job that repeats runs again and again, and its next run is in the dict."""
+    """A job with an interval runs repeatedly, and its next run time is in the dict."""
     logging.getLogger("apscheduler").setLevel(logging.ERROR)
     with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (scheduler, ran):
         scheduler.add_job(nothing, "interval", seconds=0.05, id="often", coalesce=True, misfire_grace_time=None)

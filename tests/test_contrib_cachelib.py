@@ -1,4 +1,4 @@
-"""The cache for cachelib: held to cachelib's own tests, and what it promises beyond them."""
+"""The cache for cachelib: cachelib's own tests, and what the cache promises beyond them."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ Dict = ReplicatedDict[str, Any]
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for caches that open it themselves."""
+    """A directory for caches that open their dict themselves."""
     yield tmp_path / "cache"
     close_all()
 
 
 def test_the_tests_of_cachelib(tmp_path: Path) -> None:
-    """cachelib's tests of caches pass, with pickle and without."""
+    """cachelib's tests of caches pass, with pickle and without it."""
     cases = results_of("cachelib", tmp_path, below="tests")
     assert len(cases) >= 50 and [case for case in cases if case[1]] == []
 
 
 def test_any_machine_goes_on_with_a_session() -> None:
-    """What one machine has stored, the next request finds on another, however soon it comes."""
+    """A session that was stored on one machine is there for the next request on another, however soon that comes."""
 
     def client_of(d: Dict) -> Any:
         app = Flask(__name__)
@@ -56,7 +56,7 @@ def test_any_machine_goes_on_with_a_session() -> None:
 
 
 def test_flask_caching_keeps_responses(directory: Path) -> None:
-    """Flask-Caching makes the cache from its settings, and caches whole responses with pickle."""
+    """Flask-Caching can create the cache from its settings, and can cache whole responses with pickle."""
     app = Flask(__name__)
     options = {"path": directory, "pickle": True}
     cache = Cache(app, config={"CACHE_TYPE": "replidict.contrib.cachelib.ReplidictCache", "CACHE_OPTIONS": options})
@@ -74,7 +74,7 @@ def test_flask_caching_keeps_responses(directory: Path) -> None:
 
 
 def test_counters_expire(replidict_dict: Dict) -> None:
-    """To count leaves a timeout as it is, and a counter that begins so has the default timeout."""
+    """Changing a counter keeps its timeout. A new counter gets the default timeout."""
     cache = ReplidictCache(replidict_dict, prefix="", default_timeout=500)
     cache.set("attempts", 1, timeout=50)
     assert (cache.inc("attempts"), cache.inc("visits"), cache.dec("visits", 0)) == (2, 1, 1)
@@ -84,7 +84,7 @@ def test_counters_expire(replidict_dict: Dict) -> None:
 
 
 def test_a_dict_or_a_path(replidict_dict: Dict, directory: Path) -> None:
-    """A cache is given a dict, or what is needed to open one: neither, both or something else is refused."""
+    """A cache needs either a dict or the arguments to open one. Anything else raises a `TypeError`."""
     for arguments in (
         {},
         {"d": "data"},

@@ -1,4 +1,4 @@
-"""The cache for Django: held to Django's own tests, and what it promises beyond them."""
+"""The cache for Django: Django's own tests, and what the cache promises beyond them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NEED_PICKLE = {
     "test_cache_write_for_model_instance_with_deferred", "test_cache_write_unpicklable_object",
     "test_add_fail_on_pickleerror", "test_set_fail_on_pickleerror",
 }  # fmt: skip
-"""Of Django's tests: those that store functions, classes, models, responses, or expect an error of pickle."""
+"""Django's tests that store functions, classes, models or responses, or that expect an error from pickle."""
 
 QUICK = {"options": Options(durability="process")}
 
@@ -34,7 +34,7 @@ def cache(tmp_path: Path) -> Iterator[ReplidictCache]:
 
 
 def test_the_tests_of_django(tmp_path: Path) -> None:
-    """Django's tests of backends pass, all of them with pickle, and without it all that need none."""
+    """Django's tests of cache backends pass: with pickle all of them, and without it all that don't need it."""
     folder = folder_with_tests_of("django") / "tests"
     both = [run("tests.django_suite", folder, how, tmp_path / how) for how in ("pickle", "plain")]
     pickle, plain = map(outcome, both)
@@ -44,7 +44,7 @@ def test_the_tests_of_django(tmp_path: Path) -> None:
 
 
 def test_increments_are_exact(cache: ReplidictCache) -> None:
-    """Threads and coroutines count together, and none of what they count is lost."""
+    """Threads and coroutines can increment a counter at the same time, and every increment counts."""
     cache.set("visits", 0)
 
     def count() -> None:
@@ -62,14 +62,14 @@ def test_increments_are_exact(cache: ReplidictCache) -> None:
 
 @pytest.mark.parametrize("delta", [1, -1, 0, 10**800, 0.5], ids=["1", "-1", "0", "many digits", "0.5"])
 def test_what_is_gone_is_not_counted_up(cache: ReplidictCache, delta: Any) -> None:
-    """To increment a key that is not there, or not there any more, is an error, and creates none."""
+    """Incrementing a missing key raises a `ValueError`, and doesn't create the key."""
     with pytest.raises(ValueError, match="Key 'gone' not found"):
         cache.incr("gone", delta)
     assert not cache.has_key("gone") and not len(cache._dict)
 
 
 def test_increments_leave_the_timeout(cache: ReplidictCache) -> None:
-    """A counter goes when it should, however often it is counted up."""
+    """Incrementing a counter doesn't change its timeout."""
     cache.set("attempts", 1, timeout=50)
     assert cache.incr("attempts") == 2
     left = cache._dict.ttl(cache.make_and_validate_key("attempts"))
@@ -77,7 +77,7 @@ def test_increments_leave_the_timeout(cache: ReplidictCache) -> None:
 
 
 def test_all_caches_of_a_directory_are_one_dict(cache: ReplidictCache, tmp_path: Path) -> None:
-    """Aliases and threads have caches of their own, and a process one dict; different options are refused."""
+    """All caches of a process with the same directory use one dict. Different options for it are refused."""
     other = ReplidictCache(str(tmp_path / "cache"), {"OPTIONS": {**QUICK, "MAX_ENTRIES": 5}, "KEY_PREFIX": "other"})
     assert other._dict is cache._dict
     with pytest.raises(ImproperlyConfigured, match="different arguments"):
@@ -87,15 +87,15 @@ def test_all_caches_of_a_directory_are_one_dict(cache: ReplidictCache, tmp_path:
 
 
 def test_nothing_goes_before_its_time(cache: ReplidictCache) -> None:
-    """Without MAX_ENTRIES there is no limit, not even Django's own of 300 entries."""
+    """Without `MAX_ENTRIES` there is no limit, not even Django's default of 300 entries."""
     cache.set_many(dict.fromkeys(map(str, range(400)), 1))
     cache.set("another", 1)
     assert len(cache._dict) == 401
 
 
 def test_what_expires_first_makes_room(tmp_path: Path) -> None:
-    """At MAX_ENTRIES a third goes before another one is stored: what expires first, and what has no timeout last. An
-    entry that is there needs no room."""
+    """If there are `MAX_ENTRIES`, adding another one first removes a third of them: those that expire first, and those
+    without a timeout last. Changing an existing entry removes nothing."""
     cache = ReplidictCache(tmp_path / "cache", {"OPTIONS": {**QUICK, "MAX_ENTRIES": 6}})
     try:
         cache.set("a", 1, timeout=None)

@@ -1,4 +1,4 @@
-"""The store for py-key-value-aio: compared with the library's `MemoryStore`, and what it promises beyond that."""
+"""The store for py-key-value-aio: a comparison with the library's `MemoryStore`, and what it promises beyond that."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ Dict = ReplicatedDict[str, Any]
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for stores that open it themselves."""
+    """A directory for stores that open their dict themselves."""
     yield tmp_path / "store"
     close_all()
 
 
 def test_it_has_the_librarys_protocols(replidict_dict: Dict) -> None:
-    """Whatever takes a store that can list and remove keys takes this one."""
+    """The store implements the library's protocols, including those for listing and removing keys."""
     store = ReplidictStore(replidict_dict)
     for protocol in (
         protocols.AsyncKeyValue,
@@ -57,7 +57,7 @@ VALUES: list[Any] = [
 
 
 def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
-    """A call that can be made to any store; its result is the same for all that hold the same."""
+    """A random call. Any two stores with the same content must return the same."""
     collection, keys = draw.choice(COLLECTIONS), draw.choices(KEYS, k=draw.randrange(4))
     key, value = draw.choice(KEYS), draw.choice(VALUES)
     ttl = draw.choice([None, None, 1000, 0, -1, True])
@@ -70,7 +70,7 @@ def random_call(draw: random.Random) -> Callable[[Any], Awaitable[object]]:
         return {name for name in await store.collections() if await store.keys(name)}
 
     async def first(store: Any) -> object:
-        """Which come first is for each store to say."""
+        """Only counts the keys, because each store decides which ones come first."""
         some, limit = await store.keys(collection, limit=2), len(await store.keys(collection, limit=0))
         return len(some), limit
 
@@ -100,7 +100,7 @@ async def outcome(call: Callable[[Any], Awaitable[object]], store: object) -> ob
 
 
 def test_random_calls_do_what_they_do_to_a_memory_store(replidict_dict: Dict) -> None:
-    """Results and errors are those of the library's own store, and whatever else is in the dict stays as it is."""
+    """Results and errors are those of the library's `MemoryStore`, and other keys in the dict don't change."""
     replidict_dict["key_value"] = replidict_dict["key_valuable"] = 1
     draw = random.Random(7)
 
@@ -116,7 +116,7 @@ def test_random_calls_do_what_they_do_to_a_memory_store(replidict_dict: Dict) ->
 
 
 def test_all_or_nothing_is_put(replidict_dict: Dict) -> None:
-    """When one of several values is no JSON, none is stored."""
+    """If one of several values isn't JSON, none is stored."""
     store = ReplidictStore(replidict_dict)
     with pytest.raises(SerializationError):
         asyncio.run(store.put_many(["a", "b"], [{}, {"object": object()}]))
@@ -124,14 +124,15 @@ def test_all_or_nothing_is_put(replidict_dict: Dict) -> None:
 
 
 def test_too_large_for_the_dict(tmp_path: Path) -> None:
-    """What the dict refuses is an error that the library's users expect. It doesn't show the key, perhaps a token."""
+    """If the dict refuses a value, the error is one that the library's users expect. It doesn't contain the key, which
+    may be a token."""
     d = ReplicatedDict[str, Any](tmp_path / "d", options=Options(max_value_bytes=100))
     with d, pytest.raises(SerializationError, match=r"^a value of .*max_value_bytes"):
         asyncio.run(ReplidictStore(d).put("key", {"text": "x" * 100}))
 
 
 def test_an_entry_is_over_in_time(replidict_dict: Dict) -> None:
-    """An entry is gone when its time is over, also while the dict still shows it."""
+    """An entry is gone when its ttl is over, even if the dict still shows it."""
 
     async def main() -> None:
         store = ReplidictStore(replidict_dict.aio)
@@ -146,7 +147,7 @@ def test_an_entry_is_over_in_time(replidict_dict: Dict) -> None:
 
 
 def test_any_machine_goes_on(replidict_cluster: Cluster) -> None:
-    """What one machine has stored, another one finds, however soon it is asked."""
+    """What was stored on one machine is there on another, however soon it is read."""
 
     async def main() -> None:
         stores = [ReplidictStore(d) for d in replidict_cluster]
@@ -159,8 +160,8 @@ def test_any_machine_goes_on(replidict_cluster: Cluster) -> None:
 
 
 def test_a_store_opens_its_dict(directory: Path) -> None:
-    """A store that is given a path works in any event loop, and after it was closed; others in the process share the
-    dict, and other processes the node."""
+    """A store that was given a path works in any event loop, and again after it was closed. Other stores in the process
+    share its dict, and other processes its node."""
     store = ReplidictStore(path=directory)
 
     async def count() -> int:
@@ -178,7 +179,7 @@ def test_a_store_opens_its_dict(directory: Path) -> None:
 
 
 def test_a_dict_that_was_given_stays_open(replidict_dict: Dict) -> None:
-    """To close the store is not to close the dict."""
+    """Closing the store doesn't close the dict."""
 
     async def main() -> None:
         async with ReplidictStore(replidict_dict, prefix="mcp/", default_collection="state") as store:
@@ -190,7 +191,7 @@ def test_a_dict_that_was_given_stays_open(replidict_dict: Dict) -> None:
 
 
 def test_a_dict_may_be_all_the_stores(replidict_dict: Dict) -> None:
-    """Without a prefix, the whole dict is the store."""
+    """With an empty prefix, the store uses the whole dict."""
 
     async def main() -> None:
         store = ReplidictStore(replidict_dict, prefix="")

@@ -1,4 +1,4 @@
-"""The storages for `limits`: held to its own tests, and what they promise beyond them."""
+"""The storages for `limits`: the library's own tests, and what the storages promise beyond them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.opened import close_all
 from replidict.testing import Cluster
 from tests.clusters import wait_until
-from tests.test_contrib_opened import results_of
+from tests.test_contrib_opened import Unreadable, results_of
 
 Dict = ReplicatedDict[str, Any]
 
@@ -33,20 +33,20 @@ STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindo
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for storages that open it themselves."""
+    """A directory for storages that open their dict themselves."""
     yield tmp_path / "limits"
     close_all()
 
 
 def test_the_tests_of_limits(tmp_path: Path) -> None:
-    """The tests of `limits` for its storages pass, with the plain storage and the one for coroutines."""
+    """The library's tests pass, with the ordinary storage and with the one for coroutines."""
     cases = results_of("limits", tmp_path, "--numprocesses=2")
     assert len(cases) >= 61 and [case for case in cases if case[1]] == []
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, strategy: str) -> None:
-    """Threads and coroutines on three nodes ask at once, and exactly as many requests are let in as the limit says."""
+    """Threads and coroutines on three nodes make requests at once, and exactly the allowed number is let in."""
     limit = RateLimitItemPerYear(25)
 
     def ask(d: Dict) -> int:
@@ -64,7 +64,7 @@ def test_three_nodes_let_in_as_many_as_the_limit(replidict_cluster: Cluster, str
 
 
 def test_a_refusal_writes_nothing(replidict_dict: Dict) -> None:
-    """In moving and sliding windows, a request that is refused leaves the dict as it is."""
+    """In moving and sliding windows, a refused request writes nothing to the dict."""
     storage = ReplidictStorage(d=replidict_dict)
     for acquire in (storage.acquire_entry, storage.acquire_sliding_window_entry):
         assert acquire("alice", 2, 10**8, 2)
@@ -81,7 +81,7 @@ def test_a_moving_window_stays_small(replidict_dict: Dict) -> None:
 
 
 def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
-    """A fixed window is over when its time is, although the dict still shows it, and the next hit begins another."""
+    """A fixed window ends in time, even if the dict still shows it, and the next hit begins a new one."""
     storage: Any = ReplidictStorage(d=replidict_dict)
     assert [storage.incr("alice", 0.1, amount) for amount in (0, 2, 0, 1)] == [0, 2, 2, 3]
     time.sleep(0.11)
@@ -89,7 +89,7 @@ def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
 
 
 def test_keys_do_not_meet(replidict_dict: Dict) -> None:
-    """Storages with other prefixes, kinds of windows and the program's own keys leave each other alone."""
+    """Storages with different prefixes, different kinds of windows and other keys in the dict don't interfere."""
     replidict_dict["mine"] = 1
     first, second = ReplidictStorage(d=replidict_dict), ReplidictStorage(d=replidict_dict, prefix="second/")
     assert (first.incr("a", 60), second.incr("a", 60), first.incr("a", 60)) == (1, 1, 2)
@@ -98,8 +98,15 @@ def test_keys_do_not_meet(replidict_dict: Dict) -> None:
     assert replidict_dict["mine"] == 1
 
 
+def test_values_of_others_are_not_decoded(tmp_path: Path) -> None:
+    """The storage for coroutines works although this machine can't decode a value of the program."""
+    with ReplicatedDict[str, Any](tmp_path, codec=Unreadable()) as d:
+        d[""] = "the program's own"
+        assert asyncio.run(AsyncReplidictStorage(d=d).get("alice")) == 0
+
+
 def test_without_a_majority(replidict_cluster: Cluster) -> None:
-    """Flask-Limiter counts in memory while there is no majority, and in the dict again once there is one."""
+    """Without a majority, Flask-Limiter counts in memory. Once there is one again, it counts in the dict."""
     d = replidict_cluster[0]
     app = Flask(__name__)
     options: dict[str, Any] = {"d": d, "timeout": 0.5}
@@ -131,7 +138,7 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
 
 
 def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Flask-Limiter counts in memory when a directory can't be opened, and doesn't say why, but the storage does."""
+    """If the directory can't be opened, the storage logs why, because Flask-Limiter silently counts in memory."""
     app = Flask(__name__)
     (tmp_path / "file").touch()
     Limiter(
@@ -147,14 +154,14 @@ def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.Log
 
 
 def test_each_example_knows_the_storage() -> None:
-    """Whoever copies one example of the page has the line that makes the storage known."""
+    """Each example on the page imports the module that registers the storage, so it can be copied by itself."""
     page = (Path(__file__).parents[1] / "docs" / "rate-limits.md").read_text()
     examples = [each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "replidict:" in each]
     assert len(examples) == 3 and all("import replidict.contrib.limits" in each for each in examples)
 
 
 def test_storages_of_a_directory_share_a_dict(directory: Path) -> None:
-    """All storages of a process with one URI count together, whichever of the two classes they have."""
+    """All storages of a process with the same URI count together, whether they are for threads or for coroutines."""
     arguments: Any = {"options": Options(durability="process")}
     uri = f"replidict://{directory}?timeout=5&insecure=false"
     plain = [storage_from_string(uri, **arguments) for _ in range(2)]
@@ -170,6 +177,6 @@ def test_storages_of_a_directory_share_a_dict(directory: Path) -> None:
 
 @pytest.mark.parametrize("uri", [None, "replidict:", "replidict://data", "replidict://10.0.0.1:7000/data"])
 def test_a_uri_without_a_directory(uri: str | None) -> None:
-    """A storage that is given no directory of this machine says what to give."""
+    """A storage that isn't given a directory on this machine raises an error that says what to give."""
     with pytest.raises(ConfigurationError, match="replidict:///DIRECTORY"):
         ReplidictStorage(uri)

@@ -1,4 +1,4 @@
-"""What several adapters promise: how they open a dict, what their errors show, and what caches keep."""
+"""What several adapters have in common: how they open a dict, what their errors show, and what caches keep."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ each_adapter = pytest.mark.parametrize("make", MAKERS, ids=["cachelib", "key_val
 
 @pytest.fixture(autouse=True)
 def closed() -> Iterator[None]:
-    """What the adapters of a test have opened is closed after it."""
+    """Close what the adapters of the test have opened."""
     yield
     close_all()
 
 
 def results_of(package: str, root: Path, *arguments: str, below: str = "") -> list[tuple[str, str]]:
-    """Run the tests that a package has for what is adapted to it here, in an empty directory. See `run_tests`."""
+    """Run a package's own tests with its adapter, in an empty directory. Returns the same as `run_tests`."""
     folder = folder_with_tests_of(package) / below
     shutil.copy(Path(__file__).with_name(f"{package}_suite.py"), root / "test_suite.py")
     return run_tests(root, "test_suite.py", *arguments, PYTHONPATH=str(folder))
 
 
 def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str, str]]:
-    """Run tests of others in a process of their own: the name of each, and what it says unless it has passed."""
+    """Run tests in another process. Returns each test's name with its messages, which are empty if it passed."""
     command = [sys.executable, "-m", "pytest", "-q", "--junitxml=result.xml", *arguments]
     subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, timeout=300)
     cases = ET.parse(root / "result.xml").iter("testcase")
@@ -67,14 +67,14 @@ def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str
 
 @pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictJobStore, ReplidictStorage, ReplidictStore, Collector])
 def test_the_example_of_a_docstring(replidict_dict: ReplicatedDict[str, Any], adapter: type) -> None:
-    """The example in the docstring of an adapter does what it says."""
+    """The example in an adapter's docstring works."""
     names = {"d": replidict_dict, adapter.__name__: adapter, "asyncio": asyncio}
     (example,) = doctest.DocTestFinder(recurse=False).find(adapter, globs=names)
     assert doctest.DocTestRunner().run(example).failed == 0
 
 
 def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
-    """An adapter that is given an address joins the cluster as soon as it is made, so the others have a majority."""
+    """An adapter that is given an address starts its node when it is created, so that the cluster gets a majority."""
     first, *others = addresses = free_addresses(1 + len(MAKERS))
     how: dict[str, Any] = {"peers": addresses, "options": QUICK}
     with ReplicatedDict[str, int](tmp_path / "first", address=first, **how) as d:
@@ -89,14 +89,14 @@ def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
     [("adress", {"adress": "127.0.0.1:7000"}), ("peers", {"peers": ["nonsense"]}), ("prefix=None", {"prefix": None})],
 )
 def test_wrong_arguments(make: Make, named: str, arguments: dict[str, Any], tmp_path: Path) -> None:
-    """A wrong argument is refused when the adapter is made, and not by the first request."""
+    """A wrong argument is refused when the adapter is created, not by the first request."""
     with pytest.raises((TypeError, ValueError), match=named):
         make(path=tmp_path / "d", **arguments)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_different_arguments(tmp_path: Path) -> None:
-    """Who opens a directory again is told which arguments differ. To write down a default makes no difference."""
+    """Opening a directory again with different arguments raises an error that names them."""
     assert ReplidictCache(path=tmp_path, options=QUICK).set("k", 1)
     assert ReplidictCache(path=tmp_path, options=QUICK, timeout=10, share=True).get("k") == 1
     with pytest.raises(ValueError, match="different arguments: give the same timeout, secret everywhere"):
@@ -104,7 +104,7 @@ def test_different_arguments(tmp_path: Path) -> None:
 
 
 class Unreadable:
-    """A codec that reads nothing."""
+    """A codec that can't decode anything."""
 
     def encode(self, value: object) -> bytes:
         return repr(value).encode()
@@ -114,8 +114,8 @@ class Unreadable:
 
 
 def test_errors_show_no_key(tmp_path: Path) -> None:
-    """A key may be the id of a session. No error about its value has it, neither as text nor as a cause to be shown.
-    Pickles are offered only where they help."""
+    """A key may be a session id. Errors about its value contain it neither in the message nor in a cause that is shown.
+    They suggest pickle only where it helps."""
     cache = ReplidictCache(path=tmp_path, codec=Unreadable(), options=Options(max_value_bytes=100), prefix="s/")
     with pytest.raises(EncodingError, match=r"^a value .* elsewhere$") as too_large:
         cache.set("id", "x" * 100)
@@ -141,7 +141,7 @@ each_cache = pytest.mark.parametrize("cache", [of_cachelib, of_django])
 
 @each_cache
 def test_nothing_is_unpickled_that_was_stored_without(cache: Callable[..., Any], tmp_path: Path) -> None:
-    """Bytes that somebody had stored by a cache without pickle are never run by one with pickle."""
+    """A cache with pickle never unpickles bytes that were stored by a cache without it."""
     plain, pickling = cache(tmp_path), cache(tmp_path, pickle=True)
     pickled = pickle.dumps(print)
     for value in (pickled, b"!" + pickled, bytearray(pickled)):
@@ -153,8 +153,8 @@ def test_nothing_is_unpickled_that_was_stored_without(cache: Callable[..., Any],
 
 @each_cache
 def test_without_pickle_the_error_says_what_to_do(cache: Callable[..., Any], tmp_path: Path) -> None:
-    """What a dict can't keep is refused when it is stored, and the error names the setting that allows it, but not the
-    key: that may be the id of a session."""
+    """A value that can't be encoded is refused. The error names the setting for pickle, but not the key, which may be a
+    session id."""
     plain = cache(tmp_path)
     for store in (plain.set, plain.add, lambda key, value: plain.set_many({key: value})):
         with pytest.raises(EncodingError, match=r"^can't keep this: object.* allow pickles: .*pickle.*True\W$"):
@@ -164,7 +164,7 @@ def test_without_pickle_the_error_says_what_to_do(cache: Callable[..., Any], tmp
 
 @each_cache
 def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path: Path) -> None:
-    """The cache may share a dict with an application's own keys, and clears only what caches have stored."""
+    """`clear` removes only what caches have stored, because the dict may also have the application's own keys."""
     plain = cache(tmp_path)
     plain.set_many({str(number): number for number in range(400)})
     with ReplicatedDict[str, Any](tmp_path, share=True, options=QUICK) as d:
@@ -176,7 +176,7 @@ def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path
 
 
 def django_cache(d: ReplicatedDict[str, Any]) -> django.ReplidictCache:
-    """A cache for Django that uses an open dict."""
+    """A cache for Django that uses the open dict `d`."""
 
     class Cache(django.ReplidictCache):
         _dict = d
@@ -195,7 +195,7 @@ CLEARING: dict[str, tuple[str, Callable[[ReplicatedDict[str, Any]], object]]] = 
 
 @pytest.mark.parametrize("adapter", CLEARING)
 def test_clear_removes_what_others_have_just_stored(replidict_cluster: Cluster, adapter: str) -> None:
-    """An adapter that is cleared on a machine that lags behind also removes the entries that this machine lacks."""
+    """Clearing an adapter on a node that lags behind also removes the entries that this node doesn't have yet."""
     prefix, clear = CLEARING[adapter]
     leader = replidict_cluster.leader()
     assert leader is not None
@@ -204,7 +204,7 @@ def test_clear_removes_what_others_have_just_stored(replidict_cluster: Cluster, 
     replidict_cluster[leader][f"{prefix}new"] = 1
     clearing = threading.Thread(target=clear, args=(replidict_cluster[behind],))
     clearing.start()
-    time.sleep(0.2)  # it reads the copy that lags behind, if it does not wait
+    time.sleep(0.2)  # if it didn't wait, it would read the outdated copy now
     replidict_cluster.resume(behind)
     clearing.join()
     replidict_cluster[leader].barrier()

@@ -1,4 +1,4 @@
-"""The collector for Prometheus: the figures of `GET /metrics`, of a node in one's own process."""
+"""The collector for Prometheus exports the metrics of `GET /metrics` for a node in the program's own process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Dict = ReplicatedDict[str, Any]
 
 
 def families(text: str) -> dict[str, tuple[str, str, list[tuple[dict[str, str], float]]]]:
-    """What a page of figures says: kind, meaning, and samples with their labels, by name."""
+    """The type, description and samples of each metric in a page of metrics, by name."""
     return {
         family.name: (family.type, family.documentation, [(sample.labels, sample.value) for sample in family.samples])
         for family in text_string_to_metric_families(text)
@@ -32,7 +32,7 @@ def collected(d: Dict) -> dict[str, tuple[str, str, list[tuple[dict[str, str], f
 
 
 def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
-    """What an embedded node's program exports has the names, kinds, labels and values of `GET /metrics`."""
+    """The metrics of an embedded node have the names, types, labels and values of `GET /metrics`."""
     replidict_dict.update(a=1, b=2)
     with replidict_dict.lock("x"):
         mine = collected(replidict_dict)
@@ -52,14 +52,14 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
 
 
 def test_what_is_no_dict_is_refused_at_once() -> None:
-    """And not when the figures are asked for."""
+    """A wrong argument is refused when the collector is created, not when the metrics are collected."""
     path: Any = "data"
     with pytest.raises(TypeError, match="'data' is not a ReplicatedDict"):
         Collector(path)
 
 
 def test_nodes_are_told_apart(replidict_cluster: Cluster) -> None:
-    """Each node has its address in its figures, one of them leads, and all know a leader."""
+    """The metrics of each node contain its address and role, and whether it knows a leader."""
     pages = [collected(replidict_cluster[i]) for i in range(3)]
     (addresses,) = [{page["replidict_node_info"][2][0][0]["address"] for page in pages}]
     roles = [labels["role"] for page in pages for labels, value in page["replidict_role"][2] if value]
@@ -68,7 +68,7 @@ def test_nodes_are_told_apart(replidict_cluster: Cluster) -> None:
 
 
 def test_a_closed_dict_is_told_as_stopped(replidict_dict: Dict) -> None:
-    """A program that has closed its dict goes on exporting, and says that the node has stopped."""
+    """After its dict was closed, a program still exports metrics, which say that the node has stopped."""
     replidict_dict.close()
     page = collected(replidict_dict)
     assert [labels["role"] for labels, value in page["replidict_role"][2] if value] == ["stopped"]

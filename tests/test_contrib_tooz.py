@@ -1,4 +1,4 @@
-"""The driver for tooz: held to the tests of tooz, and what it promises beyond them."""
+"""The driver for tooz: the library's own tests, and what the driver promises beyond them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import tooz
 from tooz import coordination
 from tooz.coordination import CoordinationDriver, get_coordinator
 
-from replidict import NotCommitted
+from replidict import NotCommitted, OutcomeUnknown
 from replidict.testing import fail_next
 from replidict.testing.cluster import free_addresses
 from tests.clusters import wait_until
@@ -32,7 +32,7 @@ Start = Callable[..., CoordinationDriver]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Coordinators with this directory, or this URL, which are stopped at the end."""
+    """Start coordinators for this directory or another URL, and stop them after the test."""
     started: list[CoordinationDriver] = []
 
     def start(member: bytes, url: str = f"replidict://{tmp_path}/shared", **options: Any) -> CoordinationDriver:
@@ -48,7 +48,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def test_the_tests_of_tooz(tmp_path: Path) -> None:
-    """All the tests that tooz has for drivers pass, but for those that this driver is not meant for."""
+    """The library's tests for drivers pass, except those that don't apply to this one."""
     tests = ["--pyargs", "tooz.tests.test_coordination"]
     cases = run_tests(tmp_path, *tests, TOOZ_TEST_URL=f"replidict://{tmp_path}/data")
     skipped = {name: why for name, why in cases if why}
@@ -57,7 +57,7 @@ def test_the_tests_of_tooz(tmp_path: Path) -> None:
 
 
 def test_a_process_that_dies_leaves(start: Start, tmp_path: Path) -> None:
-    """The members of a process that was killed are gone at once, and others lead and have its locks."""
+    """When a process is killed, its members leave immediately, and others get its leadership and its locks."""
     here = start(b"here")
     here.create_group(b"group").get()
     program = (
@@ -92,7 +92,7 @@ def test_a_process_that_dies_leaves(start: Start, tmp_path: Path) -> None:
 
 
 def test_heartbeats_bring_members_back(start: Start) -> None:
-    """A member whose lease was lost is a member again after the next heartbeat, with its capabilities."""
+    """A member whose lease was lost rejoins its groups with the next heartbeat, and has its capabilities again."""
     here: Any = start(b"here")
     here.join_group_create(b"group", {"weight": 1})
     here.join_group_create(b"left", {})
@@ -107,7 +107,7 @@ def test_heartbeats_bring_members_back(start: Start) -> None:
 
 
 def test_a_heartbeat_that_failed_is_made_up_for(start: Start) -> None:
-    """A member is in all its groups again after the next heartbeat that succeeds, though one before failed midway."""
+    """If a heartbeat fails midway, the next one that succeeds brings the member back into all its groups."""
     here: Any = start(b"here")
     for group in (b"one", b"two"):
         here.join_group_create(group)
@@ -120,8 +120,22 @@ def test_a_heartbeat_that_failed_is_made_up_for(start: Start) -> None:
         assert here.get_members(group).get() == {b"here"}
 
 
+def test_heartbeats_bring_back_who_joined_without_an_answer(start: Start) -> None:
+    """If a member joins a group or changes its capabilities, but the call times out, a heartbeat restores them, too."""
+    here: Any = start(b"here")
+    here.create_group(b"group").get()
+    changes = [(here.join_group, {"weight": 1}), (here.update_capabilities, {"weight": 2})]
+    for change, capabilities in changes:
+        fail_next(here._d, OutcomeUnknown, applied=True)
+        with pytest.raises(coordination.OperationTimedOut):
+            change(b"group", capabilities).get()
+        here._lease.revoke()
+        here.heartbeat()
+        assert here.get_members_with_capabilities(b"group").get() == {b"here": capabilities}
+
+
 def test_a_member_that_could_not_leave_is_still_one(start: Start) -> None:
-    """A member that has not left, because that failed, is brought back as any other when its lease is lost."""
+    """If leaving a group fails, the member is still in it, and rejoins it when its lease was lost."""
     here: Any = start(b"here")
     here.join_group_create(b"group", {"weight": 1})
     fail_next(here._d, NotCommitted)
@@ -133,7 +147,7 @@ def test_a_member_that_could_not_leave_is_still_one(start: Start) -> None:
 
 
 def test_no_heartbeat_brings_back_who_leaves(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member that leaves while a heartbeat brings back its groups has left."""
+    """If a member leaves a group while a heartbeat rejoins it, it has left."""
     here: Any = start(b"here")
     here.join_group_create(b"group")
     here._lease.revoke()
@@ -152,13 +166,13 @@ def test_no_heartbeat_brings_back_who_leaves(start: Start, monkeypatch: pytest.M
 
 
 def test_a_coordinator_stops_though_its_heartbeats_fail(tmp_path: Path) -> None:
-    """A coordinator whose node has stopped can be stopped, although its heart would retry a heartbeat for ever."""
+    """A coordinator can be stopped after its node has stopped, although its heartbeat thread would retry for ever."""
     here: Any = get_coordinator(f"replidict://{tmp_path}/data?timeout=0.2", b"here")
     here.start(start_heart=True)
     here._d.close()
     with pytest.raises(coordination.ToozConnectionError):
         here.heartbeat()
-    time.sleep(0.3)  # by then, the heart is retrying
+    time.sleep(0.3)  # by now, the heartbeat thread is retrying
     stopping = threading.Thread(target=here.stop, daemon=True)
     stopping.start()
     stopping.join(10)
@@ -168,7 +182,7 @@ def test_a_coordinator_stops_though_its_heartbeats_fail(tmp_path: Path) -> None:
 
 
 def test_names_are_any_bytes(start: Start) -> None:
-    """Groups, members and locks may have any names: none is taken for another one, or for a part of one."""
+    """Groups, members and locks can have any bytes as names, and none is confused with another."""
     here, there = start(b"a/b\xff"), start(b"%2F")
     for group in (b"g", b"g/a", b"g%2Fa", b"\x00\xff/", "grün".encode()):
         here.create_group(group).get()
@@ -182,7 +196,7 @@ def test_names_are_any_bytes(start: Start) -> None:
 
 
 def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
-    """Coordinators on several nodes have the same groups, locks and leader."""
+    """Coordinators on several nodes share their groups, locks and leader."""
     addresses = free_addresses(3)
     nodes = []
     for number, address in enumerate(addresses):
@@ -194,7 +208,7 @@ def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
     for each in (a, b, c):
         each.join_group(b"group").get()
         assert b"0" in each.get_members(b"group").get()
-    for number in range(20):  # what one was told, another one knows
+    for number in range(20):  # each one sees immediately what another has done
         here, there = (a, b, c)[number % 3], (a, b, c)[(number + 1) % 3]
         here.create_group(b"%d" % number).get()
         there.join_group(b"%d" % number).get()
@@ -206,7 +220,7 @@ def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
 
 
 def test_errors_are_those_of_tooz(start: Start, tmp_path: Path) -> None:
-    """What can't be reached, opened or stored is an error of tooz, and says what to do."""
+    """Failures raise the exceptions of tooz, with messages that say what to do."""
     with pytest.raises(coordination.ToozConnectionError, match="replidict:///DIRECTORY"):
         start(b"a", "replidict://elsewhere:1/data")
     with pytest.raises(tooz.ToozError, match="no_such_option"):

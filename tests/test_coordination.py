@@ -1,4 +1,4 @@
-"""Ttls, leases, locks and fences as a pure function of the log, against a plain model (promises 11 and 12)."""
+"""Ttls, leases, locks and fences of the state machine, compared with a simple model (promises 11 and 12)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from replidict.node.reads import pairs_in_order
 KEYS = ["a", "b", "c"]
 LEASES = [1, 2, 3]
 REQUESTS = list(range(6))
-NAMES = {"lock": 0, "pool": 2}  # names, and the permits asked for
+NAMES = {"lock": 0, "pool": 2}  # the number of permits, or 0 for a lock
 
 Operation = tuple[Any, ...]
 
 
 class Log:
-    """A state machine that applies single operations, and is written down as its node would do it."""
+    """A state machine that applies one operation at a time, and can be stored and loaded like that of a node."""
 
     def __init__(self) -> None:
         self.machine = StateMachine(DEFAULT_CODEC)
@@ -55,7 +55,7 @@ class Log:
         return self.apply(cmd.Tick(milliseconds))
 
     def reload(self) -> None:
-        """Have another machine go on from what was written down."""
+        """Load what was stored into a new state machine."""
         old, self.machine = self.machine, StateMachine(DEFAULT_CODEC)
         rows = [(item.position, item.key, item.value, item.revision) for item in old.items.values()]
         self.machine.load(
@@ -82,7 +82,7 @@ class Ticket:
 
 @dataclass
 class Model:
-    """The same, as it would be said: lists, and a look at everything each time."""
+    """The same behaviour in its simplest form, with lists that are searched each time."""
 
     now: int = 0
     token: int = 0
@@ -209,7 +209,7 @@ _steps = st.one_of(
 
 
 def run(log: Log, model: Model, step: Operation) -> None:
-    """Have both do the same, and compare what they say of it."""
+    """Apply `step` to both, and compare the results."""
     match step:
         case "overdue", ms:
             later = deepcopy(model)
@@ -311,7 +311,7 @@ def run(log: Log, model: Model, step: Operation) -> None:
 
 
 def seen(machine: StateMachine) -> list[str]:
-    """The keys in a machine as readers see them, in whatever way they read."""
+    """The keys that readers see. All kinds of reads must agree on them."""
     keys: list[Any] = list(machine.copy())
     assert machine.count() == len(keys) == len(machine.readable)
     assert [key for key in KEYS if machine.find(key) is not None] == sorted(keys)
@@ -357,7 +357,7 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
 def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared: bool, wait: bool) -> None:
     elsewhere = any(model.find(other, request) for other in NAMES if other != name)
     if elsewhere:
-        return  # a request's number is drawn, and never given twice
+        return  # request numbers are random, so two names never get the same one
     said = log.perform(cmd.Acquire(name, request, lease, shared, NAMES[name], wait, "holder", "info"))
     if lease not in model.leases:
         assert isinstance(said, str)
@@ -398,14 +398,14 @@ def compare(log: Log, model: Model) -> None:
         assert [each.request for each in queue] == [t.request for t in model.queues[name]]
     deadlines = [*model.deadlines.values(), *(deadline for _, deadline in model.leases.values())]
     assert coordination.clock.next_deadline == min(deadlines, default=None)
-    assert len(coordination.clock) == len(deadlines)
+    assert len(coordination.clock.deadlines) == len(deadlines)
 
 
 @settings(max_examples=150)
 @given(st.lists(_steps, min_size=10, max_size=60))
 def test_it_does_what_the_model_says(steps: list[Operation]) -> None:
-    """Whatever the order of commands, ends, grants, tokens and fences are those of the plain model, also in a machine
-    that goes on from what another one has written down; and nothing is written down that is no more."""
+    """For any sequence of commands, keys and leases expire, and locks, tokens and fences work, as in the model. That is
+    also true after the state was stored and loaded. Nothing outdated is stored."""
     log, model = Log(), Model()
     for step in steps:
         run(log, model, step)
@@ -422,7 +422,7 @@ def held(log: Log, request: int) -> cmd.Result:
 
 
 def test_what_is_due_goes_as_one_change_in_order_of_deadline() -> None:
-    """One `Tick` removes all that is due as one revision, first what was due first, and says that time did it."""
+    """One `Tick` removes all expired keys in one revision, ordered by deadline, and reports them as expired."""
     log = Log()
     for key, ttl in (("late", 30), ("never", 900), ("early", 10)):
         log.perform(cmd.Expiring(cmd.Put(encode_key(key), encode(1)), ttl, None))
@@ -433,7 +433,7 @@ def test_what_is_due_goes_as_one_change_in_order_of_deadline() -> None:
 
 
 def test_a_name_is_a_lock_or_a_semaphore() -> None:
-    """As long as somebody has it, a name has the permits that the first one asked for; others are refused in words."""
+    """While a name is in use, it has the number of permits that the first request gave. Other numbers are refused."""
     log = Log()
     log.perform(cmd.OpenLease(1, 900))
     assert log.perform(cmd.Acquire("x", 1, 1, False, 3, True, "", "")) == 1
@@ -446,7 +446,7 @@ def test_a_name_is_a_lock_or_a_semaphore() -> None:
 
 @pytest.mark.parametrize("ttl", [2**63, 2**64 - 1])
 def test_any_number_is_a_ttl(ttl: int) -> None:
-    """A number that nobody will live to see is no reason to fail: the state can be written down all the same."""
+    """Even the largest ttls cause no overflow, and can be stored."""
     log = Log()
     log.perform(cmd.Expiring(cmd.Put(encode_key("k"), encode(1)), ttl, None))
     log.perform(cmd.OpenLease(1, ttl))
@@ -455,18 +455,18 @@ def test_any_number_is_a_ttl(ttl: int) -> None:
 
 
 def test_many_renewals_cost_no_memory() -> None:
-    """A deadline that is moved on and on leaves nothing behind."""
+    """A deadline that is moved again and again uses no additional memory."""
     log = Log()
     log.perform(cmd.OpenLease(1, 50))
     clock = log.machine.coordination.clock
     for now in range(0, 5000, 10):
         log.tick(now)
         log.perform(cmd.RenewLeases([1]))
-    assert len(clock._heap) <= 2 * len(clock) + 64
+    assert len(clock._heap) <= 2 * len(clock.deadlines) + 64
 
 
 def test_what_needs_the_time() -> None:
-    """A write without a ttl needs no clock, so it costs no `Tick`; whatever begins or moves a deadline needs it."""
+    """Only commands that set or move a deadline need to know the time, and so a `Tick` before them."""
     put = cmd.Put(b"", b"")
     leased, mortal = cmd.Expiring(put, None, 1), cmd.Expiring(put, 1, None)
     for plain in (

@@ -1,4 +1,4 @@
-"""`examples/copy_store.py`, by which a diskcache or a shelve becomes a dict, with real ones of both."""
+"""`examples/copy_store.py` copies real diskcaches and shelves into a dict."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def content(directory: Path) -> dict[Any, Any]:
 
 
 def test_a_diskcache_is_copied(tmp_path: Path) -> None:
-    """Keys and values of all kinds, in their order, with their time to live; what has expired is left out."""
+    """All kinds of keys and values are copied, in order and with their ttl. Expired entries are left out."""
     entries = {"a": 1, "b": {"list": [1, (2, 3)]}, 7: b"bytes", ("tuple", 1): "text", "file": b"x" * 100_000}
     with diskcache.Cache(str(tmp_path / "cache"), cull_limit=0) as cache:
         for key, value in entries.items():
@@ -47,7 +47,7 @@ def test_a_diskcache_is_copied(tmp_path: Path) -> None:
 
 
 def test_a_shelve_is_copied(tmp_path: Path) -> None:
-    """All entries of a shelve, with their types."""
+    """All entries of a shelf are copied, with their types."""
     entries = {f"key {n}": {"number": n, "price": Decimal(n) / 4} for n in range(500)}
     with shelve.open(str(tmp_path / "shelf")) as shelf:
         shelf.update(entries)
@@ -59,7 +59,7 @@ def test_a_shelve_is_copied(tmp_path: Path) -> None:
 
 
 def test_what_is_there_stays(tmp_path: Path) -> None:
-    """A key that the dict has already keeps its value, also when the copy is made a second time."""
+    """A key that the dict already has keeps its value, so the copy can be repeated."""
     with diskcache.Cache(str(tmp_path / "cache")) as cache:
         cache["a"] = 1
         cache["b"] = 2
@@ -71,7 +71,7 @@ def test_what_is_there_stays(tmp_path: Path) -> None:
 
 
 def test_what_cannot_be_kept_is_named(tmp_path: Path) -> None:
-    """Objects and values that are too large are left out and named, the rest is copied, and the exit status is 1."""
+    """Entries that can't be encoded or are too large are skipped and reported, and the exit status is 1."""
     with diskcache.Cache(str(tmp_path / "cache")) as cache:
         for number in range(10):
             cache.set(f"before {number}", number)
@@ -90,7 +90,7 @@ def test_what_cannot_be_kept_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["nothing", "nothing/below"])
 def test_a_source_that_is_not_there_is_an_error(name: str, tmp_path: Path) -> None:
-    """A mistyped source is an error, and makes neither a source nor a node."""
+    """A source that doesn't exist is an error, and neither a source nor a node is created."""
     done = copy(tmp_path / name, tmp_path / "d")
     assert done.returncode == 2
     assert "neither" in done.stderr

@@ -1,4 +1,4 @@
-"""Processes that die at the worst moments, power that fails: nothing acknowledged is lost (design, sections 2, 11)."""
+"""Processes are killed under load and while they create their database. No acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.processes import Process
 
 
 def test_kills_under_load(tmp_path: Path) -> None:
-    """Kill -9 of one, of the leader, of two, of all, under load from every node: every acknowledged write is on
-    every node, once, the nodes are equal, and the histories are linearizable (promises 1 to 3)."""
+    """One node, the leader, two nodes and all nodes are killed while every node takes writes. Each acknowledged write
+    is on every node exactly once, the nodes are equal, and the histories are linearizable (promises 1 to 3)."""
     plan = ["kill one", "kill the leader", "kill all", "kill two"]
     found = writes.run(tmp_path, seconds=0, seed=1, plan=plan)
     assert found["violations"] == []
@@ -22,7 +22,7 @@ def test_kills_under_load(tmp_path: Path) -> None:
     assert {kind: found["faults"][kind]["count"] for kind in plan} == dict.fromkeys(plan, 1)
 
 
-# -- cut at a step of a commit --------------------------------------------------------------------------------------
+# -- killed while the database is created ---------------------------------------------------------------------------
 
 BIRTH = [
     ["CREATE TABLE"],
@@ -44,7 +44,7 @@ def name(steps: list[str]) -> str:
 
 @pytest.mark.parametrize("steps", BIRTH, ids=name)
 def test_a_node_cut_while_it_is_born(tmp_path: Path, steps: list[str]) -> None:
-    """A node that dies while its file is made starts as if nothing had been, and keeps what it is then told."""
+    """A node that is killed while its database is created can be opened again, and keeps what is written then."""
     node = Process(tmp_path / "n")
     try:
         node.start(cut=steps, wait=False)

@@ -1,4 +1,4 @@
-"""Files damaged, cut short, torn or put back: refused, or all there; never silently less (design, promise 8)."""
+"""A node whose files are damaged, truncated or outdated is refused, or still has all its data (promise 8)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from typing import Any
 
 import pytest
 
-from replidict import DiskFull, ReplicatedDict
+from replidict import DiskFull, NotCommitted, ReplicatedDict
 from replidict.errors import StorageError
+from replidict.node import proposals
+from replidict.raft.replication import Forwarding
 from replidict.storage import directory, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from tests import storage_support
+from tests.clusters import node_of
 from tests.storage_support import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
 
 FLIPS = 100
@@ -33,7 +36,7 @@ def tmp_path() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
-    """The directory of a node that was killed, and what it must still hold: much in the file, much in the log."""
+    """A killed node's directory, with a large database and a long write-ahead log, and its expected state."""
     path = tmp_path_factory.mktemp("victim")
     with rig(path / "n", log_retain=100) as one:
         one.store.set_vote(1, "somebody")
@@ -47,18 +50,18 @@ def victim(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, .
 
 
 def test_a_killed_node_is_whole(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
-    """Without damage, everything is there (promise 1)."""
+    """A killed node has all its data if nothing is damaged (promise 1)."""
     assert verdict(image(victim[0], tmp_path / "n"), victim[1]) == "whole"
 
 
 def size_of(file: Path) -> int:
-    """How long it is, without what was never written to."""
+    """The size of the file, without the part of a write-ahead log that was never written."""
     return len(written(file.read_bytes())) if file.name == WAL else file.stat().st_size
 
 
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
-    """A bit flipped anywhere in the file or its write-ahead log: refused, or all there (promise 8)."""
+    """If any bit of the database or its write-ahead log is flipped, the node is refused or still has all its data."""
     size, rng = size_of(victim[0] / name), random.Random(name)
     offsets = [*range(0, 128, 8), *(rng.randrange(size) for _ in range(FLIPS)), *range(size - FRAME, size, 500)]
     verdicts = []
@@ -72,7 +75,7 @@ def test_a_flipped_bit_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], 
 
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, name: str) -> None:
-    """The file or its write-ahead log cut off at any place, emptied or removed: refused."""
+    """If the database or its write-ahead log is truncated, emptied or removed, the node is refused."""
     size, rng = size_of(victim[0] / name), random.Random(name)
     step = 4096 if name == FILE_NAME else FRAME
     places = [0, 1, 100, *(rng.randrange(size) for _ in range(15)), *range(size - 3 * step, size, step), size - 1]
@@ -86,7 +89,7 @@ def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]
 
 
 def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
-    """A node that was given an older copy of its file has forgotten what others count on: refused."""
+    """A node whose database was replaced by an older copy is refused, because it lacks acknowledged entries."""
     one = Rig(tmp_path / "n")
     one.put("k", 1)
     old = image(tmp_path / "n", tmp_path / "old", mark=False)
@@ -123,7 +126,7 @@ def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
 def test_what_does_not_fit_together_is_refused(
     victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str
 ) -> None:
-    """Gaps, missing rows, wrong checksums, forgotten facts: each refused, with what is wrong."""
+    """Gaps, missing rows and wrong checksums are refused, with an error that names them."""
     copy = image(victim[0], tmp_path / "n")
     with closing(sqlite3.connect(copy / FILE_NAME, isolation_level=None)) as db:
         (last,) = db.execute("SELECT max(idx) FROM log").fetchone()
@@ -132,7 +135,7 @@ def test_what_does_not_fit_together_is_refused(
 
 
 def test_a_term_below_the_logs_is_refused(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
-    """A node whose term is below its last log entry's has forgotten votes."""
+    """A node whose term is below that of its last log entry is refused, because its vote was lost."""
     copy = image(victim[0], tmp_path / "n", mark=False)
     with closing(sqlite3.connect(copy / FILE_NAME, isolation_level=None)) as db:
         data = b"\x93\x00\xc0\x00"
@@ -141,7 +144,7 @@ def test_a_term_below_the_logs_is_refused(victim: tuple[Path, tuple[Any, ...]], 
 
 
 def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
-    """A snapshot with a flipped bit is refused, or says and holds the same; cut short, it is refused."""
+    """A snapshot with a flipped bit is refused or has another checksum, and a truncated one is refused."""
     with rig(tmp_path / "n") as one:
         one.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
     with rig(tmp_path / "n") as one:
@@ -209,8 +212,34 @@ def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
         opened["k"] = "there is room again"
 
 
+def test_a_full_disk_refuses_increments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the disk is full, `increment` can't create keys. Keys can still be deleted, also under a lock."""
+    with ReplicatedDict[str, int](tmp_path) as d:
+        d["a"] = 1
+        monkeypatch.setattr(node_of(d).engine.forwarding, "has_room", lambda size: False)
+        with pytest.raises(DiskFull):
+            d.increment("new")
+        with pytest.raises(DiskFull):
+            d.increment("new", ttl=60)
+        with d.lock("x"):
+            assert d.delete("a")
+        assert dict(d) == {}
+
+
+def test_a_delete_does_not_wait_for_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the disks of a cluster are full, a value waits a moment for room before it is refused. A delete doesn't."""
+    monkeypatch.setattr(proposals, "ROOM_PATIENCE", 1e9)
+    with ReplicatedDict[str, int](tmp_path) as d:
+        d["a"] = 1
+        monkeypatch.setattr(Forwarding, "alone", False)
+        monkeypatch.setattr(node_of(d).engine.forwarding, "has_room", lambda size: False)
+        assert d.delete("a", timeout=10)
+        with pytest.raises(NotCommitted):
+            d.set("b", 1, timeout=0.1)
+
+
 def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> None:
-    """A disk without any room takes nothing that is only in the write-ahead log yet: it is read from there."""
+    """If a full disk prevents a checkpoint, the node reads the changes from the write-ahead log."""
     node = Rig(small_disk / "n")
     for number in range(30):
         node.put(f"k{number}", "x" * 5000)
@@ -224,8 +253,8 @@ def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> N
 
 
 def test_a_disk_that_fills_up_is_reported_in_time() -> None:
-    """A week before the disk is full, judged by the last day, there is one warning a day, and another once it is full;
-    none for a disk that has always been nearly full, or that filled fast for an hour."""
+    """A week before the disk is full, judging by the last day, daily warnings begin. There is another one when it is
+    full, and none for a disk that has always been nearly full or that filled up for only an hour."""
     hours = range(24 * 30)
     forecast = directory.Forecast()
     warned = [hour for hour in hours if forecast.warning(hour * 3600.0, (24 * 20 - hour) << 20)]

@@ -1,4 +1,4 @@
-"""A stored value that this machine can't decode: nothing is lost, the errors name its key, and the rest can be read."""
+"""If this machine can't decode a stored value, nothing is lost, errors name its key, and the rest can be read."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ QUICK = Options(durability="process")
 
 
 class Picky:
-    """A codec of this machine's, which can't decode the value "odd"; `before` is called before each decoding."""
+    """A codec that can't decode the value "odd" on this machine. `before` is called once, before the next decoding."""
 
     def __init__(self) -> None:
         self.before: Callable[[], object] = lambda: None
@@ -51,7 +51,7 @@ def codec() -> Picky:
 
 @pytest.fixture
 def d(tmp_path: Path, codec: Picky) -> Iterator[Dict]:
-    """A dict with such a value between two others."""
+    """A dict in which the second of three values can't be decoded."""
     with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec, options=QUICK) as opened:
         opened.update({"first": 1, "k": "odd", "last": 3})
         yield opened
@@ -80,7 +80,7 @@ READS: dict[str, Callable[[Dict], object]] = {
 
 
 def test_errors_name_the_key(d: Dict) -> None:
-    """Whatever needs the value raises `DecodingError` with its key, whatever the codec raised, and changes nothing."""
+    """Every method that needs the value raises a `DecodingError` with its key, and changes nothing."""
     revision = d.revision
     for name, read in READS.items():
         with pytest.raises(DecodingError, match=r"value of key 'k' can't be .*of the codec.*Nothing was ch") as told:
@@ -91,7 +91,7 @@ def test_errors_name_the_key(d: Dict) -> None:
 
 
 def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -> None:
-    """`MemoryError` stays what it is."""
+    """A `MemoryError` in the codec is raised as it is."""
     codec.error = MemoryError()
     for read in (lambda: d["k"], lambda: d.get("k"), d.snapshot):
         with pytest.raises(MemoryError):
@@ -99,7 +99,7 @@ def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -
 
 
 def test_the_rest_can_be_read(d: Dict) -> None:
-    """Keys, `in`, `len` and the other values are there as ever; `repr` shows all, and raises nothing."""
+    """The keys, `in`, `len` and the other values still work, and `repr` raises nothing."""
     rest = {}
     for key in d:
         try:
@@ -112,7 +112,7 @@ def test_the_rest_can_be_read(d: Dict) -> None:
 
 
 def test_it_can_be_removed_and_replaced_unread(d: Dict) -> None:
-    """`del`, `delete`, assignment and `clear` need no look at the value."""
+    """`del`, `delete`, assignment and `clear` don't decode the value."""
     del d["k"]
     assert d == {"first": 1, "last": 3}
     d["k"] = "odd"
@@ -126,7 +126,7 @@ def test_it_can_be_removed_and_replaced_unread(d: Dict) -> None:
 
 
 def test_popitem(d: Dict) -> None:
-    """`popitem` leaves a last value that it can't decode, and names its key."""
+    """`popitem` doesn't remove a value that it can't decode, and the error names its key."""
     assert d.popitem() == ("last", 3)
     with pytest.raises(DecodingError, match="'k'"):
         d.popitem()
@@ -156,7 +156,7 @@ def alone(tmp_path: Path, codec: Picky) -> Iterator[Dict]:
 
 @pytest.mark.parametrize("pop", [lambda d: d.pop("k"), lambda d: d.popitem()], ids=["pop", "popitem"])
 def test_what_was_decoded_is_what_is_removed(alone: Dict, codec: Picky, pop: Callable[[Dict], object]) -> None:
-    """A value written between the decoding and the removal is not removed, but looked at as the first one was."""
+    """If the value changes after it was decoded, it is not removed before the new one has been decoded, too."""
     alone["k"] = 1
     codec.before = lambda: alone.set("k", "odd")
     with pytest.raises(DecodingError):
@@ -169,7 +169,7 @@ def test_what_was_decoded_is_what_is_removed(alone: Dict, codec: Picky, pop: Cal
 
 
 def test_the_last_is_the_last_when_it_is_removed(alone: Dict, codec: Picky) -> None:
-    """`popitem` removes what is last at that moment: not what was, when a key comes or goes in between."""
+    """If keys are added or removed meanwhile, `popitem` removes the item that is last now."""
     alone.update({"a": 1, "b": 2})
     codec.before = lambda: alone.set("c", 3)
     assert alone.popitem() == ("c", 3)
@@ -179,7 +179,7 @@ def test_the_last_is_the_last_when_it_is_removed(alone: Dict, codec: Picky) -> N
 
 
 def test_a_key_that_comes_and_goes(alone: Dict, codec: Picky) -> None:
-    """`pop` of a key that goes meanwhile raises KeyError."""
+    """If the key is deleted meanwhile, `pop` raises `KeyError` or returns the default."""
     alone["k"] = 1
     codec.before = lambda: alone.delete("k")
     with pytest.raises(KeyError):
@@ -194,11 +194,11 @@ def test_a_key_that_comes_and_goes(alone: Dict, codec: Picky) -> None:
 
 @pytest.fixture
 def no_time_zones(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    """Makes this a machine without time zone data."""
+    """A function that removes this machine's time zone data until the test ends."""
     paths = zoneinfo.TZPATH
 
     def remove() -> None:
-        zoneinfo.ZoneInfo.clear_cache(only_keys=["Asia/Kathmandu"])  # other tests hold on to other zones
+        zoneinfo.ZoneInfo.clear_cache(only_keys=["Asia/Kathmandu"])  # other tests keep references to other zones
         zoneinfo.reset_tzpath([])
         for name in ["tzdata", *(each for each in sys.modules if each.startswith("tzdata."))]:
             monkeypatch.setitem(sys.modules, name, None)
@@ -209,7 +209,7 @@ def no_time_zones(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None
 
 
 def test_without_time_zone_data(tmp_path: Path, no_time_zones: Callable[[], None]) -> None:
-    """`pop` of a time in a zone that this machine does not know leaves it there."""
+    """`pop` doesn't remove a time whose zone this machine doesn't know."""
     with ReplicatedDict[Any, Any](tmp_path, options=QUICK) as d:
         d["t"] = dt.datetime(2024, 1, 1, tzinfo=zoneinfo.ZoneInfo("Asia/Kathmandu"))
         no_time_zones()
@@ -219,7 +219,7 @@ def test_without_time_zone_data(tmp_path: Path, no_time_zones: Callable[[], None
 
 
 def test_over_http(d: Dict) -> None:
-    """HTTP says that it is this node's fault, not the request's; DELETE removes the value unread."""
+    """HTTP reports it as an error of this node, not of the request. DELETE removes the value without decoding it."""
     with client_of(d) as client:
         assert "'k'" in assert_problem(client.get("/kv/k"), "undecodable", 500)
         assert client.get("/kv/first").text == "1"
@@ -229,7 +229,7 @@ def test_over_http(d: Dict) -> None:
 
 
 def test_in_the_command(tmp_path: Path, codec: Picky, no_time_zones: Callable[[], None]) -> None:
-    """`replidict get` names the key, whether the node can't decode the value or the command can't."""
+    """`replidict get` names the key, whether it is the node or the command that can't decode the value."""
     address = free_addresses(1)[0]
 
     def told(key: str) -> str:
@@ -252,14 +252,14 @@ def test_in_the_command(tmp_path: Path, codec: Picky, no_time_zones: Callable[[]
 
 
 def test_a_key_that_the_command_cannot_decode(capsys: pytest.CaptureFixture[str]) -> None:
-    """`replidict keys` lists the others, and says on standard error which one is left out."""
+    """`replidict keys` lists the other keys, and reports the skipped one on standard error."""
     entries = [EncodedEntry(key, None) for key in (encode_key("a"), b"\xc7\x00\x7f", encode_key("b"))]
     assert list(_decoded(iter(entries))) == [("a", None), ("b", None)]
     assert "skipped a key" in (said := capsys.readouterr().err) and "x7f" in said
 
 
 def test_many_pop_at_once(tmp_path: Path) -> None:
-    """Each of many threads that pop from one dict gets a pair of its own by one write: none has to try again."""
+    """When many threads pop items from one dict, each gets different ones, with one write for each."""
     with ReplicatedDict[int, int](tmp_path, options=QUICK) as d:
         wait_until(lambda: d.status().feature_level == THIS.level, "the level is raised")
         d.update({n: n for n in range(200)})

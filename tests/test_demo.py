@@ -37,15 +37,16 @@ DONE = {
 
 @contextmanager
 def example(name: str, temporary: Path, by_path: bool = False, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """A running example, whose output is in `stdout`, and which keeps its data in this directory.
+    """A running example that keeps its data in `temporary`.
 
-    It is run as a module in the project's folder, or by its path in another one, where only replidict is installed.
+    It runs as a module in the project's folder. With `by_path`, it runs as a script in another folder, where only
+    replidict is installed.
     """
     with TemporaryDirectory() as elsewhere:
         settings = os.environ | {"TMPDIR": str(temporary)}
         if by_path:
             os.symlink(ROOT / "replidict", Path(elsewhere, "replidict"))
-            libraries = [path for path in sys.path if path.endswith("-packages")]  # and not the project's own folder
+            libraries = [path for path in sys.path if path.endswith("-packages")]  # without the project's own folder
             settings["PYTHONPATH"] = os.pathsep.join([elsewhere, *libraries])
         program = ["-S", str(ROOT / "examples" / f"{name}.py")] if by_path else ["-m", f"examples.{name}"]
         with subprocess.Popen(
@@ -63,7 +64,7 @@ def example(name: str, temporary: Path, by_path: bool = False, *arguments: str) 
 
 
 def running(temporary: Path) -> list[str]:
-    """Command lines of the processes that work in this directory."""
+    """The command lines of the processes that work in this directory."""
     found = []
     for entry in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -83,7 +84,7 @@ def assert_nothing_runs(temporary: Path, within: float) -> None:
 
 
 def test_demo(tmp_path: Path) -> None:
-    """The dict survives the SIGKILL of its leader: every entry is on every node, and nothing is left behind."""
+    """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
     began = time.monotonic()
     with example("demo", tmp_path) as process:
         output, _ = process.communicate(timeout=150)
@@ -104,12 +105,12 @@ def test_demo(tmp_path: Path) -> None:
     assert "\r" not in output
     assert_nothing_runs(tmp_path, within=0)
     assert list(tmp_path.iterdir()) == []
-    assert time.monotonic() - began < 100  # 60 s on two cores of its own
+    assert time.monotonic() - began < 100  # it takes 60 s on two idle cores
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
 def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp_path: Path) -> None:
-    """A demo that is stopped in the middle ends its nodes and says so; one that is killed takes them with it."""
+    """A demo that is stopped ends its nodes and says so. If it is killed, its nodes end by themselves."""
     with example("demo", tmp_path) as process:
         assert process.stdout is not None
         while not (line := process.stdout.readline()).startswith("Every character"):
@@ -119,7 +120,7 @@ def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp
         rest = process.stdout.read()
     if number == signal.SIGKILL:
         assert process.returncode == -signal.SIGKILL
-        assert_nothing_runs(tmp_path, within=15)  # a node ends after the write it is at
+        assert_nothing_runs(tmp_path, within=15)  # a node first finishes the write that it is making
     else:
         assert process.returncode == 1
         assert rest.endswith(f"stopped: {number.name}\n")
@@ -128,7 +129,7 @@ def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp
 
 
 def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
-    """A node that dies without being part of the story makes the demo fail, and the others end as well."""
+    """If a node dies unexpectedly, the demo fails, and nothing is left running."""
     with example("demo", tmp_path, by_path=True) as process:
         assert process.stdout is not None
         pids = []
@@ -146,7 +147,7 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", DONE)
 def test_example(name: str, tmp_path: Path) -> None:
-    """The example runs without a warning, ends with what it promises, and leaves nothing behind."""
+    """The example runs without a warning, prints the expected last line, and leaves nothing behind."""
     with example(name, tmp_path, True) as process:
         output, _ = process.communicate(timeout=60)
     assert process.returncode == 0, output
@@ -155,7 +156,7 @@ def test_example(name: str, tmp_path: Path) -> None:
 
 
 def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
-    """In the example of settings, one that was deleted while its watcher had fallen behind has its default again."""
+    """If the watcher in the settings example misses a deletion, the setting still gets its default back."""
     applied: dict[str, Any] = {}
     go_on = threading.Event()
 
@@ -178,8 +179,7 @@ def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
 
 
 def test_web_hosts(tmp_path: Path) -> None:
-    """The service of several workers on each of three hosts has one counter and one set of settings, and its job goes
-    on when the worker that runs it is killed."""
+    """The workers on three hosts share a counter and settings, and the job survives the worker that runs it."""
     with example("web_hosts", tmp_path, True, "2") as process:
         output, _ = process.communicate(timeout=150)
     assert process.returncode == 0, output
@@ -190,7 +190,7 @@ def test_web_hosts(tmp_path: Path) -> None:
 
 
 def test_every_example_is_tested() -> None:
-    """No example is forgotten here."""
+    """A new example needs a test, here or elsewhere."""
     helpers = {"__init__", "demo", "demo_node", "local"}
     elsewhere = {"copy_store", "notes_hosts", "notes_service", "web_hosts", "web_service"}  # have their own tests
     assert {file.stem for file in (ROOT / "examples").glob("*.py")} - helpers - elsewhere == set(DONE)

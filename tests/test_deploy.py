@@ -1,4 +1,4 @@
-"""deploy/: what the containers of docs/containers.md run, as processes on loopback."""
+"""The files in deploy/, which docs/containers.md describes. The containers' commands run as processes on loopback."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
+from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
+from replidict.server.open_node import FAREWELL
 from tests.clusters import wait_until
 from tests.serving import COMMAND, ROOT, Serve, all_closed, code, curl, environment
 from tests.test_http_serve import ports
@@ -27,22 +29,23 @@ NODES = ["node1", "node2", "node3"]
 MACHINE: dict[str, Any] = yaml.safe_load((DEPLOY / "machine.yaml").read_text())["services"]["node"]
 
 RESOURCES: list[dict[str, Any]] = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
-"""Those of Kubernetes."""
+"""The resources for Kubernetes."""
+POD: dict[str, Any] = next(each["spec"]["template"]["spec"] for each in RESOURCES if each["kind"] == "StatefulSet")
 
 
 def on_loopback(text: str, root: Path, raft: list[str]) -> str:
-    """What a container is told, for a process on this machine: paths, and names that only containers have."""
+    """Adapt a container's command or setting to this machine, which has other paths and host names."""
     for name, port in zip(NODES, raft, strict=True):
         text = text.replace(f"{name}:9001", f"localhost:{port}").replace(f"/secrets/{name}.", "/secrets/localhost.")
     return text.replace("/secrets/", f"{root}/secrets/")
 
 
 def test_three_nodes_with_tls(tmp_path: Path) -> None:
-    """The commands of the compose file make three nodes that trust each other by the certificates of secrets.sh, and
-    nobody else; a write on one is read on another, with the token, and a node that is stopped comes back."""
+    """The commands of the compose file start three nodes, which trust only each other, by the certificates of
+    secrets.sh. With the token, a write on one can be read on another. A node that was stopped comes back."""
     secrets = tmp_path / "secrets"
     made = []
-    for _ in range(2):  # the second time, what is there stays
+    for _ in range(2):  # the second run keeps the existing files
         subprocess.run(["sh", DEPLOY / "secrets.sh", secrets, "localhost"], check=True, capture_output=True)
         made.append({file.name: file.read_bytes() for file in secrets.iterdir()})
     assert made[0] == made[1]
@@ -85,9 +88,23 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
         wait_until(lambda: subprocess.run(probe, check=False, capture_output=True).returncode == 0, "it is back", 60)
 
 
+def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
+    """Without ca.key, secrets.sh fails. When the key is back, a second run makes the missing certificate."""
+
+    def make(name: str) -> int:
+        return subprocess.run(["sh", DEPLOY / "secrets.sh", tmp_path, name], capture_output=True).returncode
+
+    assert make("first") == 0
+    key = (tmp_path / "ca.key").rename(tmp_path / "away")
+    assert make("second") != 0
+    key.rename(tmp_path / "ca.key")
+    assert make("second") == 0
+    assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
+
+
 def test_three_machines(tmp_path: Path) -> None:
-    """machine.yaml, the same on each of three machines, makes a cluster behind published ports. It goes on while one
-    container after the other is replaced, and when all come back at once with new addresses; no write is lost."""
+    """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
+    containers are replaced one by one, recovers when all restart with new addresses, and loses no write."""
     apart = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc"]
     apart += [] if os.geteuid() == 0 else ["--map-root-user"]
     needed = "mount -t tmpfs none /run && mkdir /run/netns && ip netns add a && ip link add lan type bridge"
@@ -100,7 +117,7 @@ def test_three_machines(tmp_path: Path) -> None:
 
 
 def test_containers_and_compose_file_agree() -> None:
-    """All nodes know each other, each shows its own certificate, and what the image gives is what they use."""
+    """In the compose file, each node knows the others, and has its own certificate and the image's paths."""
     text = (DEPLOY / "Containerfile").read_text()
     assert json.loads(re.findall(r"^ENTRYPOINT (.*)$", text, re.MULTILINE)[0]) == ["replidict"]
     program = SERVICES["secrets"]["entrypoint"][0]
@@ -120,15 +137,15 @@ def test_containers_and_compose_file_agree() -> None:
 
 
 def test_the_resources_of_kubernetes_are_valid() -> None:
-    """Kubernetes knows each field of them, in the releases of the last years."""
+    """The resources have only fields that Kubernetes knows, in the releases of the last years."""
     for resource in RESOURCES:
         for release in ("1.27", "1.31", "1.35"):
             validate(resource, release, strict=True)
 
 
 def test_pods_know_each_other() -> None:
-    """Each pod goes by a name that the service gives it, is among the founders, and has a certificate for that name.
-    The services and the budget are for these pods, and a majority stays when one is taken away."""
+    """Each pod is a founder under the name that the service gives it, and has a certificate for that name. The services
+    and the disruption budget select these pods, and the budget keeps a majority running."""
     found = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in RESOURCES}
     nodes, budget = found["StatefulSet", "replidict"], found["PodDisruptionBudget", "replidict"]
     pod, labels = nodes["template"]["spec"], nodes["template"]["metadata"]["labels"]
@@ -149,3 +166,23 @@ def test_pods_know_each_other() -> None:
     assert f"useradd --uid {pod['securityContext']['runAsUser']} " in (DEPLOY / "Containerfile").read_text()
     page = (ROOT / "docs" / "containers.md").read_text()
     assert f"deploy/secrets.sh secrets {' '.join(founder.removesuffix(':9001') for founder in founders)}\n" in page
+
+
+def test_a_busy_pod_is_not_killed() -> None:
+    """The liveness probe needs no HTTP response, because a node with too many connections answers every request with
+    503."""
+    assert POD["containers"][0]["livenessProbe"].keys() & {"httpGet", "tcpSocket", "exec"} == {"tcpSocket"}
+
+
+def test_pods_restart_one_after_the_other() -> None:
+    """A pod is not ready before the DNS caches have forgotten its last address. Until then, the other nodes may not
+    find it, and Kubernetes must not stop another one."""
+    assert POD["containers"][0]["readinessProbe"]["initialDelaySeconds"] > 30
+
+
+def test_a_pod_that_stops_still_serves_for_a_while() -> None:
+    """A pod goes on serving until the service sends it no more connections. Then it has enough time to stop."""
+    command, seconds = POD["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert command == "sleep"
+    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + 2 * FAREWELL
+    assert needed < POD["terminationGracePeriodSeconds"]

@@ -1,4 +1,4 @@
-"""`ReplicatedDict` is a dict: the same results, exceptions and order; and it is atomic, faithful and versioned."""
+"""`ReplicatedDict` behaves like `dict`, with the same results, exceptions and order, and its writes are atomic."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from hypothesis import strategies as st
 
 from replidict import (
     ClosedError,
+    DiskFull,
     EncodingError,
     LeaseLost,
     LockLost,
@@ -33,12 +34,14 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
-from replidict.machine.codec import DEFAULT_CODEC
-from replidict.node.operations import Operations, update
-from tests.clusters import Dict, alone
+from replidict.machine import commands as cmd
+from replidict.machine.codec import DEFAULT_CODEC, Codec, encode_key
+from replidict.machine.state_machine import StateMachine
+from replidict.node.operations import PLAIN, Operations
+from tests.clusters import Dict, alone, wait_until
 
 QUICK = Options(durability="process")
-"""What these tests show does not hang on fsync, and there are thousands of writes."""
+"""These tests make thousands of writes, and don't depend on fsync."""
 
 
 @pytest.fixture(params=["own", "attached"])
@@ -48,7 +51,7 @@ def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
 
 
 def exact(value: Any) -> Any:
-    """A form in which only what has the same value and the same types, all the way down, is equal."""
+    """Convert `value` so that only values with the same types at every level are equal."""
     if isinstance(value, list | tuple):
         return type(value).__name__, [exact(each) for each in value]
     if isinstance(value, set | frozenset):
@@ -59,7 +62,7 @@ def exact(value: Any) -> Any:
 
 
 def in_threads(*targets: Callable[[], object]) -> None:
-    """Run them at once; what one of them raises fails the test."""
+    """Run the targets in parallel, and raise the first exception of any of them."""
     failed: list[BaseException] = []
 
     def guarded(target: Callable[[], object]) -> None:
@@ -109,7 +112,7 @@ _named = st.dictionaries(st.sampled_from(["a", "b", "self", "other"]), _values)
 
 
 def _call(call: Callable[..., Any], *arguments: st.SearchStrategy[Any]) -> st.SearchStrategy[tuple[Any, ...]]:
-    """Something that can be done to a `ReplicatedDict` and to a `Model`, with its arguments."""
+    """A call that both a `ReplicatedDict` and a `Model` support, with its arguments."""
     return st.tuples(st.just(call), *arguments)
 
 
@@ -121,7 +124,7 @@ _calls = st.one_of(
     _call(operator.contains, _any_keys),
     _call(lambda m, key, value: m.add(key, value), _any_keys, _values),
     _call(lambda m, key, expected, value: m.compare_and_set(key, expected, value), _keys, _values, _values),
-    _call(lambda m, key: (hash(key), m.pop(key)), _any_keys),  # an empty dict's pop does not look
+    _call(lambda m, key: (hash(key), m.pop(key)), _any_keys),  # an empty dict doesn't hash the key
     _call(lambda m, key, default: (hash(key), m.pop(key, default)), _any_keys, _values),
     _call(lambda m: m.popitem()),
     _call(lambda m, key: m.setdefault(key), _any_keys),
@@ -139,7 +142,7 @@ _calls = st.one_of(
 
 
 class Model(dict[Any, Any]):
-    """A dict with what a `ReplicatedDict` has beside."""
+    """A dict with some methods that only `ReplicatedDict` has."""
 
     def add(self, key: Any, value: Any) -> bool:
         absent = key not in self
@@ -154,7 +157,7 @@ class Model(dict[Any, Any]):
 
 
 def outcome(mapping: Any, call: Callable[..., Any], *arguments: Any) -> Any:
-    """What it returned or raised; of a `TypeError`, dict's words are not ours."""
+    """What the call returned or raised. The messages of a `TypeError` may differ."""
     try:
         return "returned", exact(call(mapping, *arguments))
     except KeyError as error:
@@ -164,7 +167,7 @@ def outcome(mapping: Any, call: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def assert_same(d: Dict, model: dict[Any, Any]) -> None:
-    """Equal in every way in which a dict can be looked at."""
+    """Compare everything that can be read from a dict."""
     assert exact(list(d.items())) == exact(list(model.items()))
     assert exact(list(d)) == exact(list(model)) == exact(list(d.keys())) == exact(list(reversed(d.keys()))[::-1])
     assert exact(list(d.values())) == exact(list(model.values()))
@@ -181,7 +184,7 @@ def assert_same(d: Dict, model: dict[Any, Any]) -> None:
 
 
 def test_like_dict(tmp_path: Path) -> None:
-    """Whatever is done to it, it returns, raises and holds what dict does, also once reopened (promises 4, 6, 9)."""
+    """After any calls, results, exceptions and content are those of `dict`, also after reopening (promises 4, 6, 9)."""
     opened = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
 
     @settings(max_examples=120, deadline=None)
@@ -206,7 +209,7 @@ def test_like_dict(tmp_path: Path) -> None:
 
 
 def test_or_with_what_is_no_mapping(d: Dict) -> None:
-    """`|` wants a mapping on both sides, as dict does."""
+    """`|` needs a mapping on both sides, as with `dict`."""
     wrongs: list[Any] = [[("b", 2)], 5, None]
     for wrong in wrongs:
         with pytest.raises(TypeError):
@@ -216,7 +219,7 @@ def test_or_with_what_is_no_mapping(d: Dict) -> None:
 
 
 def test_update_with_what_is_no_mapping(d: Dict) -> None:
-    """`update` refuses what dict's refuses, with the same exceptions, and changes nothing."""
+    """`update` refuses what `dict.update` refuses, with the same exceptions, and changes nothing."""
     wrongs: list[Any] = [5, None, [5], [(1, 2, 3)], [(1,)]]
     for wrong in wrongs:
         with pytest.raises((TypeError, ValueError)) as expected:
@@ -227,7 +230,7 @@ def test_update_with_what_is_no_mapping(d: Dict) -> None:
 
 
 def test_update_takes_what_has_keys(d: Dict) -> None:
-    """`update` takes anything with `keys()`, a mapping, pairs, names, another replicated dict, and nothing."""
+    """`update` accepts anything with `keys()`, pairs, keyword arguments, another replicated dict, or nothing."""
 
     class Keyed:
         def keys(self) -> list[str]:
@@ -245,8 +248,8 @@ def test_update_takes_what_has_keys(d: Dict) -> None:
 
 @pytest.mark.parametrize("name", ["ttl", "lease", "fence", "timeout"])
 def test_update_warns_of_an_option_that_is_a_key(d: Dict, name: str) -> None:
-    """`update(ttl=60)` stores a key named "ttl", as dict's does. A warning, at the line of the call, says how to give
-    the option; the same for the other options of `set`, for coroutines and in transactions."""
+    """`update(ttl=60)` stores a key named "ttl", as with `dict`. A warning at the caller's line says how to give the
+    option instead. The same is true for the other options of `set`, for coroutines and in transactions."""
     named: Any = {name: 60}
     calls: list[Callable[[], object]] = [
         lambda: d.update({"a": 1}, **named),
@@ -259,7 +262,7 @@ def test_update_warns_of_an_option_that_is_a_key(d: Dict, name: str) -> None:
             call()
         assert d == {"a": 1, name: 60}
         assert warned[0].filename == __file__
-    d.update({name: 5})  # says that it is a key
+    d.update({name: 5})  # no warning: this is clearly a key
 
 
 async def _updated(d: Dict, named: Any) -> None:
@@ -267,7 +270,7 @@ async def _updated(d: Dict, named: Any) -> None:
 
 
 def test_set_many_has_the_options_of_set(d: Dict) -> None:
-    """Many values are stored as one revision, which expires, hangs on a lease or depends on a lock as by `set`."""
+    """`set_many` stores all items in one revision, and has the options `ttl`, `lease` and `fence` of `set`."""
     assert d.set_many({"a": 1, "b": 2}) == d.revision == 1
     assert d.set_many([("b", 3), ("c", 4)], ttl=1000) == d.revision == 2
     assert d.snapshot() == {"a": 1, "b": 3, "c": 4}
@@ -292,8 +295,9 @@ def test_set_many_has_the_options_of_set(d: Dict) -> None:
 
 
 def test_an_argument_of_another_library_is_answered_with_ours(d: Dict) -> None:
-    """`expire=`, `ex=` and the like get an error that names `ttl=`; no error names a class that nobody has heard of."""
+    """For `expire=`, `ex=` and the like, the error names `ttl=`. Errors name the public class, not an internal one."""
     wrong: Any = {"expire": 5}
+    extra: Any = [5]
     calls: list[Callable[[], object]] = [
         lambda: d.set("a", 1, **wrong),
         lambda: d.add("a", 1, **wrong),
@@ -308,7 +312,7 @@ def test_an_argument_of_another_library_is_answered_with_ours(d: Dict) -> None:
         with pytest.raises(TypeError, match=r"no argument expire=: ttl= is the number of seconds"):
             call()
     with pytest.raises(TypeError, match=r"^ReplicatedDict\.set\(\)"):
-        d.set("a", 1, 5)  # type: ignore[call-arg]
+        d.set("a", 1, *extra)
     with pytest.raises(TypeError, match=r"^AsyncDict\.delete\(\)"):
         asyncio.run(d.aio.delete("a", **wrong))
     assert d == {}
@@ -316,7 +320,7 @@ def test_an_argument_of_another_library_is_answered_with_ours(d: Dict) -> None:
 
 
 def test_delete_many(d: Dict) -> None:
-    """Many keys are removed as one revision; the result is how many of them were there."""
+    """`delete_many` removes all keys in one revision, and returns how many of them existed."""
     d.update({"a": 1, "b": 2, 3: 3, "d": 4})
     assert d.delete_many(["a", "a", 3, 3.0, "missing", object()]) == 2
     assert (d.revision, d.snapshot()) == (2, {"b": 2, "d": 4})
@@ -334,7 +338,7 @@ def test_delete_many(d: Dict) -> None:
 
 
 def test_delete_many_counts_what_it_removes(d: Dict) -> None:
-    """Of several calls that remove the same keys, while others store them, each key is counted by one."""
+    """If several calls remove the same keys while another thread stores them, each removal is counted once."""
     removed: list[int] = []
     stored = 0
 
@@ -349,8 +353,25 @@ def test_delete_many_counts_what_it_removes(d: Dict) -> None:
     assert sum(removed) + len(d) == stored
 
 
+def test_large_results_are_not_kept(d: Dict) -> None:
+    """Nodes delete the large results of `pop` and `setdefault`, even if no other write follows."""
+    sessions, large = d._host.node.machine.sessions, b"v" * 70_000
+    assert d.setdefault("a", large) == d.pop("a") == large
+    wait_until(lambda: len(repr(sessions)) < len(large), "they are deleted")
+
+
+def test_large_results_are_not_kept_after_closing(tmp_path: Path) -> None:
+    """The result of `pop` is also deleted if the dict is closed immediately afterwards."""
+    large = b"v" * 70_000
+    with ReplicatedDict[str, bytes](tmp_path / "d", options=QUICK) as d:
+        d["a"] = large
+        assert d.pop("a") == large
+    with ReplicatedDict[str, bytes](tmp_path / "d", options=QUICK) as d:
+        assert len(repr(d._host.node.machine.sessions)) < len(large)
+
+
 def test_many_keys_go_in_order(tmp_path: Path) -> None:
-    """What is larger than `max_command_bytes` goes as several commands, in order; what fits is one (promise 4)."""
+    """A write above `max_command_bytes` becomes several commands, in order. Others are one command (promise 4)."""
     options = Options(durability="process", max_command_bytes=1000)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d:
         d.update((number, b"v" * 97) for number in range(9))
@@ -373,7 +394,7 @@ def test_many_keys_go_in_order(tmp_path: Path) -> None:
 
 
 def test_copies_are_plain_dicts(d: Dict) -> None:
-    """`copy.copy` gives a plain dict, as `copy` does: no second name of the node, which would end with the first."""
+    """`copy.copy` returns a plain dict, as `copy` does, and not a second object for the same node."""
     d["a"] = [1]
     for made in (copy.copy(d), d.copy()):
         assert type(made) is dict and made == {"a": [1]}
@@ -382,8 +403,8 @@ def test_copies_are_plain_dicts(d: Dict) -> None:
 
 
 def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
-    """A running node can't be pickled or copied deeply, nor what it gives and is no plain value be copied at all. The
-    error says what to do instead."""
+    """A running node can't be pickled or deep-copied. Its locks, leases, watches and so on can't be copied in any way.
+    The error says what to do instead."""
     ways: list[Callable[[Any], object]] = [copy.deepcopy, pickle.dumps, copy.copy]
     for way in ways[:2]:
         with pytest.raises(TypeError, match=r"running node.*snapshot\(\)"):
@@ -404,7 +425,7 @@ def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
 
 
 def test_repr_shows_the_content(d: Dict) -> None:
-    """`repr` shows what is in it, as dict's does, and so do its views."""
+    """`repr` shows the content, as with `dict`, and so do the views."""
     d.update({"a": 1, "b": [1, 2]})
     assert "2 keys: {'a': 1, 'b': [1, 2]}" in repr(d)
     assert repr(d.keys()) == "Keys(['a', 'b'])"
@@ -413,7 +434,7 @@ def test_repr_shows_the_content(d: Dict) -> None:
 
 
 def test_repr_is_short(d: Dict) -> None:
-    """However many and large the values, `repr` is a few lines long, and ints of any size do not make it fail."""
+    """`repr` stays short, however many and large the values are, and works with ints of any size."""
     d.update({("k" * 1000, number): ["x" * 50_000, 10**5000, {"a": b"y" * 1000}] * 10 for number in range(20)})
     d[10**5000] = 10**5000
     for each in (d, d.keys(), d.values(), d.items()):
@@ -422,25 +443,25 @@ def test_repr_is_short(d: Dict) -> None:
 
 
 def test_notebooks_complete_keys(d: Dict) -> None:
-    """IPython is told the keys for completion within `d[`."""
+    """IPython can complete keys after `d[`."""
     d.update({"a": 1, 2: 3})
     assert d._ipython_key_completions_() == ["a", 2]
 
 
 def test_operators_have_docstrings() -> None:
-    """`help` says what `[]`, `in`, `len` and `del` do, too."""
+    """`help` explains `[]`, `in`, `len` and `del`, too."""
     for name in ("getitem", "setitem", "delitem", "contains", "len", "iter", "reversed"):
         assert vars(ReplicatedDict)[f"__{name}__"].__doc__, name
 
 
 def test_not_hashable(d: Dict) -> None:
-    """It has no hash, as dict has none: it is compared by what it holds."""
+    """Like `dict`, it has no hash, because it is compared by its content."""
     with pytest.raises(TypeError, match="unhashable"):
         hash(d)
 
 
 def test_views_show_what_is_there_now(d: Dict) -> None:
-    """A view taken earlier shows later changes, as dict's views do."""
+    """A view shows later changes, as with `dict`."""
     keys, values, items = d.keys(), d.values(), d.items()
     d["a"] = 1
     assert (list(keys), list(values), list(items)) == (["a"], [1], [("a", 1)])
@@ -451,7 +472,7 @@ def test_views_show_what_is_there_now(d: Dict) -> None:
 
 @pytest.fixture(scope="module")
 def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dict, dict[int, int]]]:
-    """A replicated dict and a dict that hold the same."""
+    """A replicated dict and a dict with the same content."""
     model = {0: 0, 1: 2, 3: 1}
     with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("views")) as d:
         d.update(model)
@@ -460,7 +481,7 @@ def twins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dict, dict
 
 @given(st.sets(st.tuples(st.integers(0, 3), st.integers(0, 3)) | st.sampled_from([0, True, 2.0, 3]), max_size=6))
 def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> None:
-    """`keys()` is a set, and so is `items()` of hashable values, with all of a set's operations, as dict's are."""
+    """`keys()` has all operations of a set, and so has `items()` if the values are hashable, as with `dict`."""
     d, model = twins
     views: list[tuple[Any, Any]] = [(d.items(), model.items()), (d.keys(), model.keys())]
     for view, expected in views:
@@ -473,7 +494,7 @@ def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> 
 
 
 def test_views_of_items_hold_pairs_only(d: Dict) -> None:
-    """What is no pair is not in `items()`, as with dict, and nothing is raised."""
+    """Anything that isn't a pair is not in `items()`, as with `dict`, and nothing is raised."""
     d["a"] = 1
     others: list[Any] = [5, None, "ab", "a", (), ("a",), ("a", 1, 2), ["a", 1]]
     for other in others:
@@ -484,7 +505,7 @@ def test_views_of_items_hold_pairs_only(d: Dict) -> None:
 
 
 def test_reads_return_fresh_copies(d: Dict) -> None:
-    """Changing a value that was read, or one that was written, never changes the dict (promise 6)."""
+    """Changing a value after it was read or written doesn't change the dict (promise 6)."""
     value = {"list": [1], "set": {1}, "dict": {"a": [2]}}
     kept = {"list": [1], "set": {1}, "dict": {"a": [2]}}
     d["v"] = value
@@ -509,7 +530,7 @@ def test_reads_return_fresh_copies(d: Dict) -> None:
 
 
 def test_what_cannot_be_kept_is_refused(d: Dict) -> None:
-    """A value that can't be kept as it is raises `EncodingError` in every writing method, and changes nothing."""
+    """Every method that writes raises `EncodingError` for a value that can't be kept exactly, and changes nothing."""
     value = object()
     d["a"] = 1
     before = (d.revision, d.snapshot())
@@ -525,11 +546,11 @@ def test_what_cannot_be_kept_is_refused(d: Dict) -> None:
     assert (d.revision, d.snapshot()) == before
 
 
-# -- methods of its own ---------------------------------------------------------------------------------------------
+# -- methods that dict doesn't have ---------------------------------------------------------------------------------
 
 
 def test_set_returns_the_revision(d: Dict) -> None:
-    """Every write has a revision of its own, greater than the one before; `versioned` and `revision` give the same."""
+    """Every write has its own revision, higher than the one before, which `versioned` and `revision` return."""
     assert d.revision == 0
     revisions = [d.set("a", 1), d.set("a", 1), d.set("b", 2)]
     assert revisions == sorted(set(revisions))
@@ -542,7 +563,7 @@ def test_set_returns_the_revision(d: Dict) -> None:
 
 
 def test_replace_with_what_is_no_revision(d: Dict) -> None:
-    """What can't be a revision is a `ValueError` that names it."""
+    """A value that can't be a revision raises a `ValueError` that names the argument."""
     wrongs: list[Any] = [True, -1, 1.0, "1", None, 2**63]
     for revision in wrongs:
         with pytest.raises(ValueError, match="revision="):
@@ -550,7 +571,7 @@ def test_replace_with_what_is_no_revision(d: Dict) -> None:
 
 
 def test_wrong_times(d: Dict) -> None:
-    """A time that makes no sense is a `ValueError` that names it, in every call, and nothing is written."""
+    """In every call, an impossible time raises a `ValueError` that names the argument, and nothing is written."""
     calls: list[Callable[[Any], object]] = [
         lambda t: d.set("a", 1, timeout=t), lambda t: d.add("a", 1, timeout=t), lambda t: d.pop("a", timeout=t),
         lambda t: d.popitem(timeout=t), lambda t: d.setdefault("a", timeout=t), lambda t: d.clear(timeout=t),
@@ -573,7 +594,7 @@ def test_wrong_times(d: Dict) -> None:
 
 
 def test_too_large(tmp_path: Path) -> None:
-    """A key or value above its limit is an `EncodingError` that names the limit, and nothing is changed."""
+    """A key or value above its limit raises an `EncodingError` that names the limit, and nothing is changed."""
     options = Options(durability="process", max_key_bytes=50, max_value_bytes=100)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d:
         d["k" * 48] = b"v" * 98
@@ -593,7 +614,7 @@ def test_too_large(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("others", [{}, {1: "a number"}])
 def test_update_names_the_key(d: Dict, others: dict[Any, Any]) -> None:
-    """Which one of many values can't be kept is said by its key, also in a transaction, and nothing is changed."""
+    """If one of many values can't be kept, the error names its key, also in a transaction, and nothing is changed."""
     for value in ([print], print, "x" * (5 << 20)):
         entries = {**others, "good": 1, "bad": value, "last": 2}
         with pytest.raises(EncodingError, match=r"^'bad': "):
@@ -604,7 +625,7 @@ def test_update_names_the_key(d: Dict, others: dict[Any, Any]) -> None:
 
 
 def test_operators_read_one_moment(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What takes another dict reads all of it at once, and not key by key, as `dict(d)` does."""
+    """Operators read the other dict at one moment, not key by key as `dict(d)` does."""
     with ReplicatedDict[Any, Any](tmp_path / "other") as other:
         d["a"], other["b"] = 1, 2
         monkeypatch.setattr(ReplicatedDict, "__getitem__", lambda self, key: pytest.fail("it reads one key"))
@@ -621,29 +642,84 @@ SO_FAR = "the first 2 of the 3 entries of this call are stored"
     [
         (NotCommitted("no leader"), f"{SO_FAR}, and the others are not"),
         (OutcomeUnknown("no answer"), f"{SO_FAR}, and some of the others may be"),
+        (DiskFull("the disk is full"), f"the disk is full; {SO_FAR}"),
         (ClosedError("closed"), f"closed; {SO_FAR}"),
         (StorageError("the disk is full"), f"the disk is full; {SO_FAR}"),
     ],
-    ids=["not committed", "unknown", "closed", "disk"],
+    ids=["not committed", "unknown", "disk full", "closed", "disk"],
 )
 def test_a_large_update_in_part(error: ReplidictError, said: str) -> None:
-    """When some commands of a large update are applied and the next is not, the error says neither that nothing is
-    stored nor that it may be, but how much surely is; if nothing is, it is as it was (promise 3)."""
-    parts = [([(b"a", b"1"), (b"b", b"2")], 4), ([(b"c", b"3")], 2)]
-    steps = update(parts, 3, 5.0, lambda: 0.0)
+    """If only some commands of a large update were applied, the error says how many entries are certainly stored. If
+    none were, the error is unchanged (promise 3)."""
+    operations = operations_of(Options(max_command_bytes=6))
+    steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
     with pytest.raises(type(error)) as raised:
         steps.throw(error)
     assert raised.value is error
-    steps = update(parts, 3, 5.0, lambda: 0.0)
+    steps = operations.update({"a": 1, "b": 2, "c": 3}, {}, 5.0)
     next(steps)
     steps.send(1)
-    with pytest.raises(OutcomeUnknown if isinstance(error, NotCommitted) else type(error), match=said):
+    kept = not isinstance(error, NotCommitted) or isinstance(error, DiskFull)
+    with pytest.raises(type(error) if kept else OutcomeUnknown, match=said):
         steps.throw(error)
 
 
+def operations_of(
+    options: Options, clock: Callable[[], float] = lambda: 0.0, codec: Codec = DEFAULT_CODEC, **node: Any
+) -> Operations[str, int]:
+    """The operations of a node that has this clock and these attributes."""
+    simple: Any = SimpleNamespace(engine=SimpleNamespace(clock=clock), clock=clock, **node)
+    return Operations(simple, codec, options)
+
+
+def test_pop_has_one_timeout() -> None:
+    """`pop` doesn't take longer than its timeout, even if it has to read the value before it removes it."""
+    now = [0.0]
+    machine = StateMachine(DEFAULT_CODEC)
+    machine.apply(1, cmd.encode(cmd.OpenSession(b"")))
+    machine.apply(2, cmd.encode(cmd.Batch(1, 1, 0, [cmd.Put(encode_key("a"), encode_key(1))])))
+    for call in ("pop", "popitem"):
+        operations = operations_of(QUICK, lambda: now[0], machine=machine, copied=True)
+        steps = operations.pop("a", 5.0) if call == "pop" else operations.popitem(5.0)
+        assert next(steps)[1] == 5.0
+        now[0] += 3
+        assert steps.send(False)[1] == 2.0
+
+
+def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
+    """With the program's own codec, a write doesn't wait until the node's copy can be read, which would block an event
+    loop. It waits for an answer, with its timeout."""
+
+    class Own:
+        def encode(self, value: Any, /) -> bytes:
+            return DEFAULT_CODEC.encode(value)
+
+        def decode(self, data: bytes, /) -> Any:
+            return DEFAULT_CODEC.decode(data)
+
+    operations = operations_of(QUICK, codec=Own(), copied=False)
+    calls: list[Any] = [
+        operations.pop("a", 5.0),
+        operations.popitem(5.0),
+        operations.increment("a", 1, 0, 5.0),
+        operations.compare_and_set("a", 1, 2, PLAIN, 5.0),
+    ]
+    for steps in calls:
+        assert next(steps)[1] == 5.0
+
+
+def test_the_size_of_a_removal() -> None:
+    """A command that removes keys is not larger than `max_command_bytes`, although it contains each key twice, because
+    nodes accept only a little more (promise 4)."""
+    operations = operations_of(Options(max_command_bytes=100_000))
+    for prepared, _ in operations.delete_many([f"{number:09999}" for number in range(7)], 5.0):
+        assert prepared.before is not None
+        assert len(cmd.encode(cmd.Batch(1, 1, 0, [prepared.before, prepared.operation]))) <= 100_000
+
+
 def test_the_time_of_an_update_begins_when_it_is_encoded() -> None:
-    """A source of pairs that takes longer than the timeout does not have its update fail before it was sent."""
+    """The timeout of `update` doesn't include the time in which the pairs are generated."""
     now = [0.0]
 
     def slow() -> Iterator[tuple[str, int]]:
@@ -651,8 +727,7 @@ def test_the_time_of_an_update_begins_when_it_is_encoded() -> None:
         now[0] += 100
         yield "b", 2
 
-    node: Any = SimpleNamespace(engine=SimpleNamespace(clock=lambda: now[0]))
-    steps = Operations[str, int](node, DEFAULT_CODEC, Options(max_command_bytes=1)).update(slow(), {}, 5.0)
+    steps = operations_of(Options(max_command_bytes=1), lambda: now[0]).update(slow(), {}, 5.0)
     assert (next(steps)[1], steps.send(1)[1]) == (5.0, 5.0)
 
 
@@ -660,8 +735,8 @@ def test_the_time_of_an_update_begins_when_it_is_encoded() -> None:
 
 
 def test_iteration_sees_one_moment(d: Dict) -> None:
-    """What an iterator gives is what was there when it began, whatever is written meanwhile, and also if the dict is
-    closed (promise 9)."""
+    """An iterator returns what the dict contained when it was created, whatever is written meanwhile, and even if the
+    dict is closed (promise 9)."""
     before = {number: [number] for number in range(10)}
     d.update(before)
     keys, values, items, backwards = iter(d), iter(d.values()), iter(d.items()), reversed(d)
@@ -677,7 +752,7 @@ def test_iteration_sees_one_moment(d: Dict) -> None:
 
 
 def test_a_codec_that_gives_no_bytes_is_refused(tmp_path: Path) -> None:
-    """What a codec of the user's gives is checked before it is sent: it must not spoil the writes beside it."""
+    """The result of the program's codec is checked first, so that it can't harm other writes in its batch."""
 
     class Text:
         def encode(self, value: Any, /) -> Any:

@@ -1,4 +1,4 @@
-"""The digest of the state: a pure function of what is there, whatever led to it."""
+"""The digest of a state depends only on the state, not on how it was reached."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.test_state_machine import _histories, replay
 
 
 def loaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
-    """Another machine that was given what this one holds; sessions and kept rows in any order."""
+    """A new machine with the state of `machine`. Sessions and kept rows are loaded in any order."""
     again = StateMachine(DEFAULT_CODEC)
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
     sessions, kept = list(machine.sessions.items()), list(machine.kept.items())
@@ -31,7 +31,7 @@ def loaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
         order.shuffle(kept)
     again.load(
         rows, sessions, index=machine.applied_index, revision=machine.revision,
-        next_position=machine._next_position, kept=kept,
+        next_position=machine.next_position, kept=kept,
     )  # fmt: skip
     return again
 
@@ -39,8 +39,8 @@ def loaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
 @settings(max_examples=60, deadline=None)
 @given(_histories(), st.lists(st.integers(0, 30), max_size=4), st.randoms())
 def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[int], order: Random) -> None:
-    """Applied at once or in pieces with the digest made in between, loaded, loaded midway and applied on, hashed a few
-    rows at a time: a state has one digest."""
+    """A state always has the same digest: applied at once or in parts, with other digests in between, loaded, or loaded
+    and then applied further, and however many rows are hashed at a time."""
     with mock.patch.object(digest, "SETTLE_ROWS", 1):
         whole = StateMachine(DEFAULT_CODEC)
         for cut in (*range(0, len(history), 3), len(history)):
@@ -60,9 +60,8 @@ def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[
 
 
 def test_the_digest_is_the_same_everywhere() -> None:
-    """What is hashed, and how, stays as it is: another digest of the same state would stop nodes (rule 3)."""
-    state = StateDigest()
-    state.load(
+    """The digest of a state is the same in every release, because nodes with different digests would stop (rule 3)."""
+    state = StateDigest(
         [Item(encode_key("key"), encode("value"), 7, 3), Item(encode_key(("a", 1)), b"x" * 5_000, 8, 4)],
         {5: Session(2, 9, ((1, [True, 7, b"bytes", None, [b"a", b"b"]]), (2, ["LockLost: in words"])))},
         {"level": b"\x02"},
@@ -97,12 +96,10 @@ replace = msgspec.structs.replace
     ],
 )
 def test_whatever_differs_makes_another_digest(change: Callable[[Any], None]) -> None:
-    """A key, a value, a revision, a place in the order, a session, a reply, anything else that is kept, a counter."""
+    """Every key, value, revision, position, session, reply, kept row and counter affects the digest."""
 
     def made(state: Any) -> bytes:
-        sums = StateDigest()
-        sums.load(*state[:3])
-        return digest_of(sums.settle(), **state[3])
+        return digest_of(StateDigest(*state[:3]).settle(), **state[3])
 
     state: Any = ([ITEM], {5: SESSION}, {"token": b"\x01"}, {"revision": 7, "next_position": 4})
     before = made(state)
@@ -111,19 +108,20 @@ def test_whatever_differs_makes_another_digest(change: Callable[[Any], None]) ->
 
 
 def test_words_make_no_difference() -> None:
-    """In which words an operation was refused may differ between releases (rule 4)."""
-    sums = [StateDigest(), StateDigest()]
-    for each, words in zip(sums, ("in these words", "in others"), strict=True):
-        each.load([], {5: Session(2, 9, ((2, [f"EncodingError: {words}"]),))}, {})
-    assert sums[0].settle() == sums[1].settle()
+    """The text of a refusal doesn't affect the digest, because it may differ between releases (rule 4)."""
+    sums = [
+        StateDigest([], {5: Session(2, 9, ((2, [f"EncodingError: {words}"]),))}).settle()
+        for words in ("in these words", "in others")
+    ]
+    assert sums[0] == sums[1]
 
 
 def test_what_gathers_is_bounded() -> None:
-    """However seldom the digest is asked for, no more than so many old rows are kept for it (rule 2)."""
+    """However rarely the digest is needed, the number of old rows that are kept for it is limited (rule 2)."""
     machine = StateMachine(DEFAULT_CODEC)
     machine.apply(1, cmd.encode(cmd.OpenSession(b"nonce")))
     for number in range(3 * digest.GATHER_ROWS):
         put = cmd.Put(encode_key(f"key {number}"), encode(number))
         machine.apply(number + 2, cmd.encode(cmd.Batch(1, number + 1, number, [put])))
         machine.take_changes()
-        assert len(machine._digest.after) < digest.GATHER_ROWS
+        assert len(machine._digest._changes) < digest.GATHER_ROWS

@@ -1,4 +1,4 @@
-"""A replica that differs is found, and stands aside (promise 5): whole nodes whose rows or commands were changed."""
+"""A member whose state differs is found and stops (promise 5). These tests change rows or commands of whole nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.simulator.scenarios import Scenario
 
 
 def same_digest(nodes: list[Dict]) -> bool:
-    """Whether all have made their digest at the same index, and it is one."""
+    """Whether all nodes have computed their digest at the same index, with the same result."""
     return len({(status.digest, status.digest_index) for status in (node.status() for node in nodes)}) == 1
 
 
@@ -38,7 +38,7 @@ def misapply(node: Dict) -> None:
 
 
 def test_members_show_the_same_digest(tmp_path: Path) -> None:
-    """Every node's status has the digest of its state, which becomes that of all others; so do the members."""
+    """`status()` and `members()` show the digest of each node's state, and all nodes arrive at the same one."""
     with cluster(tmp_path) as nodes:
         before = leader_of(nodes).status().digest
         nodes[0]["key"] = "value"
@@ -50,7 +50,7 @@ def test_members_show_the_same_digest(tmp_path: Path) -> None:
 
 
 def test_a_changed_row_is_found_when_its_file_is_opened(tmp_path: Path) -> None:
-    """A node that was closed refuses a file with a changed row, though its checksum is right; `inspect` says so."""
+    """A node refuses to open a database with a changed row, even if the checksum is right, and `inspect` reports it."""
     with ReplicatedDict[str, str](tmp_path) as d:
         d["key"] = "value"
     with closing(sqlite3.connect(tmp_path / "replidict.db", isolation_level=None)) as db:
@@ -65,7 +65,7 @@ def test_a_changed_row_is_found_when_its_file_is_opened(tmp_path: Path) -> None:
 def test_two_that_differ_go_on_and_say_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of two nodes that differ nobody knows which one is right: both go on, count it and log an error."""
+    """If two nodes differ, neither can know which is right. Both keep running, and an error is logged."""
     monkeypatch.setattr(digest_comparison, "PATIENCE", 0.1)
     with cluster(tmp_path, 2) as nodes:
         misapply(nodes[1])
@@ -81,7 +81,7 @@ def test_two_that_differ_go_on_and_say_so(
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(("story", "nodes"), STORIES, ids=[story.__name__ for story, _ in STORIES])
 def test_who_differs_stops_and_nobody_else(story: Scenario, nodes: int, seed: int) -> None:
-    """In simulated time: rows flipped on a follower, on two of five and on the leader, commands applied in another way
-    by the leader or a follower. Whoever differs stops within ten seconds of the next write, and nobody else does."""
+    """In simulated time, rows or commands are changed on followers, on the leader, or on two of five nodes. The nodes
+    that differ stop within ten seconds of the next write, and no others do."""
     with new_cluster(seed, nodes, STORY_OPTIONS) as simulated:
         story(simulated)

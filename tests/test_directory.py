@@ -1,4 +1,4 @@
-"""A node's directory: who may use it, who may read it, and what is written there for others."""
+"""A node's directory: its lock, the permissions and durability of its files, and its free space."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def umask(mask: int) -> Iterator[None]:
 
 
 def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever removes `lock` as stale lets no second process in: the node makes it anew, says so, and goes on."""
+    """If somebody removes `lock`, no second process can use the directory, and the node creates the file again."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
         (tmp_path / "d" / "lock").unlink()
         with pytest.raises(StorageError, match="in use by another"):
@@ -48,7 +48,7 @@ def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCapture
 
 
 def test_a_removed_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A node whose directory is removed says that its data will be lost, once, while it can still be read."""
+    """If the directory of a running node is removed, this is logged while the data can still be read."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
         d["k"] = 1
         (tmp_path / "d").rename(tmp_path / "gone")
@@ -57,13 +57,13 @@ def test_a_removed_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptu
 
 
 def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Where `lock` was removed and another process, of a release that knows no other lock, has made it anew, the node
-    stops before both write, and says that it was this, not the disk."""
+    """If `lock` was removed, and a process of an older release has created it again, the node stops before both write.
+    The error says that two processes use the directory, so nobody suspects the disk."""
     caplog.set_level(logging.ERROR)
     d = ReplicatedDict[str, int](tmp_path / "d")
     with (tmp_path / "anew").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # In one step: a node that looks in between finds none, and makes it anew itself.
+        # Rename it: if `lock` were missing for a moment, the node would create it again.
         (tmp_path / "anew").rename(tmp_path / "d" / "lock")
         wait_until(lambda: d.status().role == "stopped", "it has stopped")
         with pytest.raises(StorageError, match="two processes use one directory"):
@@ -73,7 +73,7 @@ def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCapt
 
 
 def test_a_lock_without_its_name_is_not_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that has locked a file which another removed meanwhile tries again, with the one that has the name."""
+    """If `lock` is removed while a process is locking it, the process tries again with a new file."""
     real = fcntl.flock
     removed: list[Path] = []
 
@@ -91,7 +91,7 @@ def test_a_lock_without_its_name_is_not_taken(tmp_path: Path, monkeypatch: pytes
 
 
 def test_files_are_private(tmp_path: Path) -> None:
-    """In a directory that was there before, every file is its user's alone, and the directory stays as it was."""
+    """Only its user can read a node's files, even if others can read the directory, whose mode doesn't change."""
     mine, other = free_addresses(2)
     with umask(0o022):
         for name in "ab":
@@ -118,8 +118,8 @@ def test_files_are_private(tmp_path: Path) -> None:
     ("name", "cure"), [("lock", ""), ("mark", "may write to every file"), ("replidict.db", "may write to every file")]
 )
 def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path, name: str, cure: str) -> None:
-    """A node says by a `StorageError` which file of its directory it can't open, and that its user must be able to
-    write to all of them, and opens when that is mended."""
+    """The error names the file that can't be opened, and says that the node's user must be able to write to all of
+    them. Once that is fixed, the node can be opened."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
         d["a"] = 1
     file, aside = tmp_path / "d" / name, tmp_path / "aside"
@@ -136,7 +136,7 @@ def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path, name: str, cure: 
 def test_a_snapshot_that_cannot_be_written_stops_no_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A leader that can't write a snapshot for a follower goes on, says what is wrong, and tries again later."""
+    """A leader that can't write a snapshot for a follower keeps leading, logs the reason, and tries again later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
     mine, other = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "a", address=mine, options=Options(log_retain=10)) as d:
@@ -165,7 +165,7 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
     ],
 )
 def test_a_secret_file_is_bytes(tmp_path: Path, content: bytes, secret: str | bytes) -> None:
-    """A secret read from a file is the same whatever the locale is, and need not be text; line ends do not count."""
+    """A secret file gives the same secret in every locale, and doesn't have to be text. Line ends are ignored."""
     (tmp_path / "secret").write_bytes(content)
     read = _secret(tmp_path / "secret")
     found, wanted = (security_for("10.0.0.1:7000", None, each, False).secret for each in (read, secret))
@@ -173,7 +173,7 @@ def test_a_secret_file_is_bytes(tmp_path: Path, content: bytes, secret: str | by
 
 
 def test_certificates_by_relative_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The files of a `TLS` are those that its paths meant when it was made."""
+    """Relative paths in a `TLS` refer to the directory that was current when it was created."""
     monkeypatch.chdir(tmp_path)
     tls = TLS(cert="node.crt", key=Path("node.key"), ca="ca.crt")
     monkeypatch.chdir("/")
@@ -183,7 +183,7 @@ def test_certificates_by_relative_paths(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_the_names_of_new_directories_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each directory that is made for a node is synced into its parent: no power cut takes it with all in it."""
+    """When a directory is created for a node, its parent is synced, so that the name survives a power failure."""
     synced: list[Path] = []
     monkeypatch.setattr("replidict.storage.directory.sync", synced.append)
     ReplicatedDict[str, int](tmp_path / "a" / "b" / "n").close()
@@ -191,7 +191,7 @@ def test_the_names_of_new_directories_last(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_an_old_sqlite_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Python whose SQLite can't read the file says which one is needed, and makes nothing."""
+    """If Python's SQLite is too old, the error says which version is needed, and nothing is created."""
     monkeypatch.setattr("sqlite3.sqlite_version_info", (3, 34, 1))
     for opens in (ReplicatedDict[str, int], inspect):
         with pytest.raises(StorageError, match=r"needs SQLite 3\.37 or later"):
@@ -200,7 +200,8 @@ def test_an_old_sqlite_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_value_needs_room_in_the_log_and_in_the_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """New space counts half, unless the log's file is written anew, or the database has unused pages."""
+    """A value is written to the log and to the database, so only half of the free space counts, unless one of the two
+    can reuse space in its file."""
     file = tmp_path / "db"
     with closing(sqlite3.connect(file, isolation_level=None)) as db:
         db.execute("PRAGMA page_size = 4096")

@@ -1,4 +1,4 @@
-"""What the pages say is what the code does: every Python block in README.md and docs/ is run."""
+"""The documentation matches the code. Every Python block in README.md and docs/ is run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOOPBACK = re.compile(r"127\.0\.0\.1:\d+")
 
 
 def python_blocks(text: str) -> list[tuple[int, str]]:
-    """Line in the page and source of each Python block, with its addresses replaced by free ones."""
+    """The line number and source of each Python block, with free addresses instead of those on the page."""
     named = sorted(set(LOOPBACK.findall(text)))
     free = dict(zip(named, free_addresses(len(named)), strict=True))
     blocks = []
@@ -35,7 +35,7 @@ def python_blocks(text: str) -> list[tuple[int, str]]:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The Python blocks of a page run, one after the other, and everything they assert holds."""
+    """The Python blocks of a page run in order, and all their assertions hold."""
     monkeypatch.chdir(tmp_path)
     namespace: dict[str, Any] = {"__name__": page.stem}
     try:
@@ -46,13 +46,13 @@ def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_python_blocks_are_found() -> None:
-    """The search for blocks finds those that are there."""
+    """The pattern matches the blocks, so the other tests don't pass for lack of any."""
     assert len(python_blocks((ROOT / "README.md").read_text())) == 1
     assert len(python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
 def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
-    """The README's program, started as the page says, has each of three machines print what all have written."""
+    """When the README's program is started on three machines as described, each prints what all have written."""
     page = (ROOT / "README.md").read_text()
     [program] = re.findall(r"^```py\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
     commands = re.findall(r"^python node\.py (\S+) (\S+) (\S+) +# on", page, re.MULTILINE)
@@ -80,18 +80,18 @@ def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
 
 
 def test_readme_starts_with_the_two_commands() -> None:
-    """The first commands a newcomer reads are the ones that show it and test it."""
+    """The first commands in the README are those that demonstrate the project and test it."""
     commands = re.findall(r"^```console\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert [line.split("#")[0].split() for line in commands[0].splitlines()] == [["make", "demo"], ["make", "test"]]
 
 
 def test_readme_is_short() -> None:
-    """What is read before trying is under 200 lines, and everything else has its page."""
+    """The README has fewer than 200 lines. Everything else has its own page."""
     assert len((ROOT / "README.md").read_text().splitlines()) < 200
 
 
 def test_every_error_is_told() -> None:
-    """Each public error is in docs/errors.md, with what to do about it."""
+    """docs/errors.md explains every public error."""
     import replidict
 
     page = (ROOT / "docs" / "errors.md").read_text()
@@ -102,7 +102,7 @@ def test_every_error_is_told() -> None:
 
 
 def test_every_option_is_told() -> None:
-    """Each option is in docs/options.md, with its default."""
+    """docs/options.md lists every option with its default."""
 
     def said(value: object) -> str:
         if isinstance(value, str | bool):
@@ -118,7 +118,7 @@ def test_every_option_is_told() -> None:
 
 
 def test_contributing_lists_every_module() -> None:
-    """CONTRIBUTING.md says what each module is for, and names none that is gone."""
+    """CONTRIBUTING.md says what each module is for, and lists none that doesn't exist."""
     named: set[str] = set()
     folder = ""
     for line in (ROOT / "CONTRIBUTING.md").read_text().partition("## Where things are")[2].splitlines():
@@ -134,7 +134,7 @@ def test_contributing_lists_every_module() -> None:
 
 
 def test_words_are_explained_once_and_in_order() -> None:
-    """Each word of the glossary has one line, and a reader finds it by the alphabet."""
+    """The glossary has each word once, in alphabetical order."""
     words = re.findall(r"^\| ([^|]+) \| [A-Z]", (ROOT / "docs" / "glossary.md").read_text(), re.MULTILINE)
     assert len(words) > 15
     assert words == sorted(set(words), key=lambda word: word.replace("-", " "))

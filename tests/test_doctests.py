@@ -1,6 +1,6 @@
 """The docstrings of the public names: their examples run, and they explain each argument, result, error and field.
 
-Those of `replidict.aio` lean on the methods of the same names that threads call, so they say less.
+A method of `replidict.aio` may leave explanations to the method of the same name for threads.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ NEVER_RAISES = {
     "Transaction.values",
     "Watch.close",
 }
-"""Methods that raise nothing of their own; a view raises only when it is read."""
+"""Methods that raise no errors of their own. A view raises errors only when it is read."""
 
 
 def own_classes(kind: type) -> list[type]:
@@ -59,7 +59,7 @@ MODULES = sorted({each.__module__ for kind in CLASSES.values() for each in own_c
 
 
 def methods() -> Iterator[tuple[str, Any]]:
-    """Every public method of a public class that this package defines, properties and inherited ones included."""
+    """All public methods and properties that this package defines for public classes, including inherited ones."""
     for name, kind in CLASSES.items():
         found: dict[str, Any] = {}
         for each in reversed(own_classes(kind)):
@@ -76,13 +76,13 @@ PUBLIC: dict[str, Any] = {**CLASSES, **METHODS}
 
 
 def sections_of(documented: Any) -> dict[str, str]:
-    """The parts of a docstring in Google style, by their headings; what comes before them under ''."""
+    """The sections of a docstring in Google style, by heading. The text before the first one has the key ''."""
     first, *rest = SECTIONS.split(inspect.getdoc(documented) or "")
     return {"": first, **dict(zip(rest[::2], rest[1::2], strict=True))}
 
 
 def named_in(section: str) -> list[str]:
-    """The names that a section explains, one a line, or several with commas between them."""
+    """The names that a section explains. A line may begin with several names, separated by commas."""
     lines = re.findall(r"^    (\w[\w, ]*):", section, re.MULTILINE)
     return [name.strip() for line in lines for name in line.split(",")]
 
@@ -99,7 +99,7 @@ def examples() -> Iterator[doctest.DocTest]:
 
 @pytest.mark.parametrize("example", list(examples()), ids=lambda example: example.name.removeprefix("replidict."))
 def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The example of a docstring, with a fresh dict `d` and free addresses, gives what it shows."""
+    """The example in a docstring prints what it shows. It runs with an empty dict `d` and free addresses."""
     monkeypatch.chdir(tmp_path)
     named = sorted({address for each in example.examples for address in LOOPBACK.findall(each.source)})
     free = dict(zip(named, sorted(free_addresses(len(named))), strict=True))
@@ -114,7 +114,7 @@ def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: 
 
 
 def test_every_method_is_shown() -> None:
-    """Each public method is called in an example of its class: its own one, or one that shows several together."""
+    """Each public method is called in an example of its class, either its own or one that shows several methods."""
     sources: dict[str, str] = {}
     for name, documented in PUBLIC.items():
         kind = name.partition(".")[0]
@@ -125,7 +125,7 @@ def test_every_method_is_shown() -> None:
 
 
 def test_the_examples_are_found() -> None:
-    """Every section "Example" of a public docstring has lines that are run."""
+    """Each "Example" section of a public docstring has lines that are run."""
     shown = [name for name, each in PUBLIC.items() if "Example" in sections_of(each)]
     assert len(shown) > 40
     assert [name for name in shown if ">>>" not in sections_of(PUBLIC[name])["Example"]] == []
@@ -134,7 +134,7 @@ def test_the_examples_are_found() -> None:
 
 @pytest.mark.parametrize("name", PUBLIC)
 def test_a_docstring_begins_with_a_sentence(name: str) -> None:
-    """The first paragraph of a public docstring is one line, from a capital letter to a full stop."""
+    """A public docstring begins with a paragraph of one line, from a capital letter to a period."""
     documented = PUBLIC[name]
     first = (documented.__doc__ or "").split("\n\n")[0].strip()
     assert re.fullmatch(r"[A-Z\"`(].*[.]", first), f"{name}: {first!r}"
@@ -142,8 +142,7 @@ def test_a_docstring_begins_with_a_sentence(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name, each in METHODS.items() if inspect.isfunction(each)])
 def test_a_method_says_what_goes_in_and_out(name: str) -> None:
-    """Each parameter is explained under its name, in order; so are what is returned, unless the first line says it, and
-    what is raised."""
+    """A docstring explains all parameters in order, the errors, and the result unless the first line does."""
     method, said = METHODS[name], sections_of(METHODS[name])
     assert named_in(said.get("Args", "")) == arguments_of(method)
     begins = re.search(r"\breturn\b", said[""].strip().split("\n")[0], re.IGNORECASE)
@@ -154,7 +153,7 @@ def test_a_method_says_what_goes_in_and_out(name: str) -> None:
 
 
 def test_the_constructor_is_told() -> None:
-    """Each argument of the constructors that programs call is explained, and what they raise."""
+    """The docstrings of the constructors explain all arguments and the errors, and have an example."""
     for kind in (ReplicatedDict, replidict.TLS):
         said = sections_of(kind)
         assert named_in(said["Args"]) == arguments_of(kind)
@@ -165,7 +164,7 @@ def test_the_constructor_is_told() -> None:
     "name", [name for name, kind in CLASSES.items() if is_dataclass(kind) or hasattr(kind, "_fields")]
 )
 def test_each_field_is_told(name: str) -> None:
-    """Each field of a public record is explained: by a text behind it, or under "Attributes" or "Args"."""
+    """Each field of a public record is explained, by its own docstring or in the section "Attributes" or "Args"."""
     kind: Any = CLASSES[name]
     wanted = [each.name for each in fields(kind)] if is_dataclass(kind) else list(kind._fields)
     said = sections_of(kind)
@@ -186,7 +185,7 @@ TWINS: list[tuple[type, type]] = [
     (coordination.Lock, replidict.Lock),
     (watch.Watch, replidict.Watch),
 ]
-"""The classes of `replidict.aio`, each with the one whose methods its docstrings lean on."""
+"""The classes of `replidict.aio`, each with the class for threads whose docstrings explain its methods."""
 
 
 def aio_examples() -> Iterator[doctest.DocTest]:
@@ -197,7 +196,7 @@ def aio_examples() -> Iterator[doctest.DocTest]:
 
 @pytest.mark.parametrize("example", list(aio_examples()), ids=lambda example: example.name.removeprefix("replidict."))
 def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The example of a docstring of `replidict.aio`, with a fresh dict `a`, gives what it shows."""
+    """The example in a docstring of `replidict.aio` prints what it shows. It runs with an empty dict `a`."""
     monkeypatch.chdir(tmp_path)
 
     async def run() -> None:
@@ -215,7 +214,7 @@ def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, mo
 
 
 def test_the_examples_with_await_are_found() -> None:
-    """Every section "Example" in `replidict.aio` has lines that are run."""
+    """Each "Example" section in `replidict.aio` has lines that are run."""
     shown = sum(
         "Example:" in (ast.get_docstring(node) or "")
         for path in Path(aio.__path__[0]).glob("*.py")
@@ -227,8 +226,8 @@ def test_the_examples_with_await_are_found() -> None:
 
 @pytest.mark.parametrize(("kind", "twin"), TWINS, ids=lambda kind: kind.__name__)
 def test_a_coroutine_says_what_goes_in(kind: type, twin: type) -> None:
-    """The docstring of each public method of `replidict.aio` begins with a line of its own, and explains its
-    parameters, all and in order, or leaves that to the method of the same name and the same parameters."""
+    """The docstring of each public method of `replidict.aio` begins with a line of its own. It explains all parameters
+    in order, or leaves that to the method for threads with the same name and parameters."""
     for name, method in inspect.getmembers(kind, inspect.isfunction):
         if name.startswith("_"):
             continue

@@ -1,4 +1,4 @@
-"""The seam to PySyncObj: its private names, pinned to the release they were read in, and what runs of it."""
+"""The engine: which code of PySyncObj it uses, and in which version, and how it applies entries and handles reads."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
+import msgspec
 import pysyncobj
 import pytest
 from pysyncobj import SyncObj, node, poller, syncobj, transport
@@ -35,14 +36,14 @@ PINNED: dict[ModuleType | type[Any], str] = {
 
 @pytest.mark.parametrize("code", PINNED, ids=lambda code: code.__name__)
 def test_pysyncobj_is_the_release_that_was_read(code: ModuleType | type[Any]) -> None:
-    """A release of PySyncObj that changes the code the engine builds on fails here first."""
+    """If a new release of PySyncObj changes the code that the engine is built on, this test fails."""
     assert version("pysyncobj") == "0.3.17"
     digest = hashlib.sha256(inspect.getsource(code).encode()).hexdigest()[:16]
     assert digest == PINNED[code], "read the changed code before pinning it anew"
 
 
 def test_every_private_name_exists() -> None:
-    """Each mangled name that the engine overrides or reads is one that PySyncObj has."""
+    """All private names that the engine overrides or reads exist in PySyncObj."""
     source = Path(replidict.raft.engine.__file__).read_text()
     names = set(re.findall(r"_SyncObj(__\w+)", source))
     theirs = set(re.findall(r"self\.(__\w+)|def (__\w+)", inspect.getsource(SyncObj)))
@@ -51,8 +52,8 @@ def test_every_private_name_exists() -> None:
 
 
 def test_what_runs_of_pysyncobj() -> None:
-    """While nodes elect a leader, write, let in another one and lose one, only what passes on connections and messages,
-    and node ids, run of PySyncObj; nothing of its Raft, journal, snapshots, commands or pickle does (E14)."""
+    """When nodes elect a leader, write, add a member and lose one, the only code of PySyncObj that runs is that for
+    connections and node ids, and none for Raft, the journal, snapshots, commands or pickle (E14)."""
     ran: set[str] = set()
     home = str(Path(pysyncobj.__file__).parent)
 
@@ -75,8 +76,7 @@ def test_what_runs_of_pysyncobj() -> None:
 
 
 def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that was away applies what it missed in steps of so many bytes, one entry at least, and is answered when
-    all is applied."""
+    """A node that was away applies the entries that it missed in steps of at most `APPLY_BYTES`, or one entry."""
     monkeypatch.setattr(replidict.raft.engine, "APPLY_BYTES", 5_000)
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
@@ -101,7 +101,7 @@ def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_read_does_not_wait_for_a_silent_follower() -> None:
-    """The follower that the leader asks first says nothing more: the others are asked long before a heartbeat."""
+    """If the follower that the leader asks first is silent, the others are asked long before the next heartbeat."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         leader = a_leader(cluster)
@@ -128,9 +128,24 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
         assert set(asked) == set(cluster.machines) - {leader.address}
 
 
+def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
+    """Members tell each other their election timeouts. The leader has no lease while it doesn't know one of them."""
+    with new_cluster(1, 3, Options(lease_reads=True)) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        assert leader.node is not None
+        engine = leader.node.engine
+        until(cluster, lambda: engine.read_index.lease_until > leader.clock(), "it has a lease")
+        said = engine.members_are()
+        assert said.election_timeout == cluster.options.election_timeout
+        engine.hear(next(iter(engine.peers)), msgspec.structs.replace(said, election_timeout=0.0))
+        cluster.loop.run_until(cluster.loop.now + 1)
+        assert engine.state.is_leader and engine.read_index.lease_until <= leader.clock()
+
+
 def test_who_has_a_leader_believes_no_stranger() -> None:
-    """Of who is in the cluster a node hears from its members, as long as it has a leader; only who was left alone
-    listens to a proven caller that is no member (4.1)."""
+    """While a node has a leader, it ignores what a node that is not a member says about the membership. It listens to
+    that only when it has no leader (4.1)."""
     with new_cluster(6, 3, Options()) as cluster:
         cluster.start()
         leader = a_leader(cluster)

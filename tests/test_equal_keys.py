@@ -1,4 +1,4 @@
-"""A key finds the one that it equals, whatever its type, in every method that looks one up, as in `dict`."""
+"""As with `dict`, every method finds a key by any other that equals it, whatever its type."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ UNHASHABLE: list[Any] = [[1], ([1],), {}]
 
 
 def named(value: object) -> str:
-    """For the id of a test, which has to be the same in each process: an `object()` has its address in its `repr`."""
+    """The id of a test case, without addresses from `repr`, because it has to be the same in each process."""
     return re.sub(" at 0x[0-9a-f]+", "", repr(value))
 
 
@@ -88,7 +88,7 @@ def lookups(d: Any, key: Any) -> list[Callable[[], object]]:
 
 
 def said(stored: Any, d: Any, call: Callable[[], object]) -> object:
-    """What a call gives or raises, and what it leaves."""
+    """What the call returns or raises, and the content afterwards."""
     d.clear()
     d[stored] = 1
     try:
@@ -99,7 +99,7 @@ def said(stored: Any, d: Any, call: Callable[[], object]) -> object:
 
 @pytest.mark.parametrize(("stored", "asked"), [*EQUAL, *(("a", key) for key in [*NONE, *UNHASHABLE])], ids=named)
 def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
-    """What dict finds, this finds, also in a transaction; what it does not, and what it refuses, are the same, too."""
+    """Lookups find and refuse the same keys as those of `dict`, also in a transaction."""
     plain: dict[Any, Any] = {}
 
     def in_transaction(number: int) -> object:
@@ -114,7 +114,7 @@ def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> N
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
 def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
-    """The other methods that store no key find it as well, and the key stays as it was stored."""
+    """Methods that `dict` doesn't have find an equal key, too, unless they store one. The key doesn't change."""
     d.clear()
     revision = d.set(stored, 1)
     with d.watch(asked) as watch:
@@ -132,7 +132,7 @@ def test_what_dict_has_not(d: ReplicatedDict[Any, Any], stored: Any, asked: Any)
 
 @pytest.mark.parametrize("key", NONE[:5], ids=named)
 def test_what_equals_no_key(d: ReplicatedDict[Any, Any], key: Any) -> None:
-    """There is nothing to change, and so nothing is."""
+    """A key that can't equal any stored key is never found, and nothing is changed."""
     revision = d.revision
     assert not d.delete(key)
     assert not d.expire(key, 1)
@@ -146,7 +146,7 @@ def test_what_equals_no_key(d: ReplicatedDict[Any, Any], key: Any) -> None:
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)
 def test_what_stores_a_key_takes_no_other(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> None:
-    """A key would come back as another type, so it is refused, in words, and also if an equal one is there."""
+    """A method that stores a key refuses one that would come back as another type, even if there is an equal key."""
     d.clear()
     calls: list[Callable[[], object]] = [
         lambda: d.set(asked, 1), lambda: d.update({asked: 1}), lambda: d.add(asked, 1),

@@ -1,4 +1,4 @@
-"""Which keys are the same, and which values are equal, is the same everywhere, whatever the settings (promise 5)."""
+"""Whether keys or values are equal doesn't depend on the machine and its settings (promise 5)."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ _values = st.recursive(
 @settings(max_examples=400, deadline=None)
 @given(_keys, _keys)
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
-    """Two keys stand in one place exactly if a dict takes them for one, and each is found there as it was stored."""
+    """Two keys have the same place exactly if they are equal in a `dict`, and `key_at` returns the original key."""
     one, other = encode_key(left), encode_key(right)
     assert (place(one) == place(other)) is (right in {left: 0})
     assert place_of(left) == place(one)
@@ -61,7 +61,7 @@ def test_places_are_those_of_dict(left: Any, right: Any) -> None:
 @given(_values, _values)
 @example({"a": 1, "b": 2}, {"b": 2, "a": 1})
 def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
-    """Encoded values are equal exactly if the values are, by the quick way and by the other."""
+    """Encoded values are equal exactly if the values are, with and without the quick comparison."""
     for quick in (True, False):
         with pytest.MonkeyPatch.context() as patch:
             if not quick:
@@ -74,7 +74,7 @@ def _never(data: bytes) -> Any:
 
 
 def test_a_trap_of_this_machine_makes_no_difference() -> None:
-    """A machine whose program traps the mixing of floats and Decimals finds keys where the others do (promise 5)."""
+    """A program may trap operations that mix floats and `Decimal`. Its keys still have the same places (promise 5)."""
     key = encode_key(("price", Decimal("0.1")))
     expected = place(key)
     with localcontext() as context:
@@ -84,7 +84,7 @@ def test_a_trap_of_this_machine_makes_no_difference() -> None:
 
 @pytest.mark.parametrize(("time", "hours"), [(dt.datetime.max, -5), (dt.datetime.min, 5)])
 def test_a_time_at_the_end_of_the_calendar_is_found(time: dt.datetime, hours: int) -> None:
-    """A time that no calendar has in UTC is a key like any other: what can be stored can be looked up."""
+    """A time that is out of range in UTC can be looked up like any other key."""
     key = time.replace(tzinfo=dt.timezone(dt.timedelta(hours=hours)))
     assert place_of(key) == place(encode_key(key))
 
@@ -101,8 +101,8 @@ BY_THEIR_BYTES = [
 
 @pytest.mark.parametrize("odd", BY_THEIR_BYTES, ids=repr)
 def test_what_is_compared_by_its_bytes(odd: Any) -> None:
-    """A value with a NaN in it, also a signalling one, or with a time whose zone is in files of the machine, equals its
-    own bytes and nothing else, and nothing is raised."""
+    """A value that contains a NaN, or a time whose zone comes from the machine's files, equals only its own bytes, and
+    comparing it raises nothing."""
     assert equal(encode(odd), encode(odd))
     assert not equal(encode(odd), encode([odd, 1]))
     assert not equal(encode([odd, 1]), encode([odd, 1.0]))
@@ -117,7 +117,7 @@ def nest(depth: int) -> Any:
 
 
 def test_depth_is_bounded_by_a_number_alone() -> None:
-    """A key may be as deep as a value, and no deeper, in whatever way it comes."""
+    """A key can be nested as deeply as a value, and no deeper, whether it is encoded or received as bytes."""
     deepest = nest(MAX_DEPTH)
     assert key_at(place(encode_key(deepest)), encode_key(deepest)) == deepest
     with pytest.raises(EncodingError):
@@ -187,14 +187,14 @@ def applied(prepare: str, *flags: str, **environment: str) -> str:
     ],
 )
 def test_settings_do_not_matter(prepare: str, flags: list[str], environment: dict[str, str]) -> None:
-    """A log is applied alike whatever the interpreter is set to: outcomes, keys, values and sessions (promise 5)."""
+    """With any settings of the interpreter, a log gives the same results, keys, values and sessions (promise 5)."""
     expected = applied("", PYTHONHASHSEED="1")
     assert "error" not in expected
     assert applied(prepare, *flags, **environment) == expected
 
 
 def test_iterating_compares_no_bytes_with_text() -> None:
-    """`python -bb` forbids comparing "x" with b"x"; a dict that holds both, and a tuple, can be looked through."""
+    """`python -bb` forbids comparing "x" with b"x", but a dict that contains both can still be read."""
     script = """
 import tempfile
 from replidict import ReplicatedDict
@@ -211,7 +211,7 @@ with tempfile.TemporaryDirectory() as path, ReplicatedDict(path) as d:
 
 
 def test_small_stacks_are_enough() -> None:
-    """A thread with the smallest stack encodes, decodes and looks up what is as deep as can be."""
+    """A thread with the smallest possible stack can encode, decode and look up the most deeply nested values."""
     failed: list[BaseException] = []
 
     def use() -> None:
@@ -220,10 +220,10 @@ def test_small_stacks_are_enough() -> None:
                 assert place_of(value) == place(encode_key(value))
             data = encode(nest(MAX_DEPTH))
             assert equal(data, encode(decode(data)))
-        except Exception as error:  # noqa: BLE001 -- told to the thread that waits
+        except Exception as error:  # noqa: BLE001 -- checked in the main thread
             failed.append(error)
 
-    before = threading.stack_size((64 if sys.version_info < (3, 15) else 96) * 1024)  # 3.15 keeps a part for itself
+    before = threading.stack_size((64 if sys.version_info < (3, 15) else 96) * 1024)  # 3.15 reserves a part of it
     try:
         thread = threading.Thread(target=use)
         thread.start()

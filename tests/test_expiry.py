@@ -1,4 +1,4 @@
-"""Keys that expire, on real nodes: never early, whatever becomes of leaders and processes (promise 11)."""
+"""Keys expire on real nodes, and never early, even if leaders and processes fail (promise 11)."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from typing import Any
 
 import pytest
 
-from replidict import ReplicatedDict, TransactionConflict
+from replidict import ReadTimeout, ReplicatedDict, TransactionConflict
 from replidict.api.internals import let_attach
 from replidict.machine import commands as cmd
-from replidict.node.reads import Read, Reads
+from replidict.node.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
 from tests.clusters import Dict, cluster, host_of, leader_of, node_of, wait_until, wire_of
+from tests.test_share_cluster import standing_still
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     with cluster(tmp_path_factory.mktemp("cluster")) as nodes:
         for node in nodes:
-            node.submit("thread", 0).result()  # the thread for futures is there as long as the node
+            node.submit("thread", 0).result()  # starts the thread for futures, which runs as long as the node
         yield nodes
 
 
 @pytest.fixture
 def d(tmp_path: Path) -> Iterator[Dict]:
-    """One open dict."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as opened:
         yield opened
 
 
 def gone_after(d: Dict, key: str, begun: float) -> float:
-    """When a key is gone here: seconds since then."""
+    """Wait until this node no longer has the key. Returns how many seconds that was after `begun`."""
     wait_until(lambda: key not in d, f"{key} is gone")
     return time.monotonic() - begun
 
 
 def ticks(d: Dict) -> list[int]:
-    """What the `Tick` entries in a node's log say."""
+    """The times in the `Tick` entries of a node's log."""
     log = host_of(d).node.engine.log
     found = []
     index = log.start.index + 1
@@ -58,7 +58,7 @@ def ticks(d: Dict) -> list[int]:
 
 
 def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
-    """Whichever call gives the ttl, on whichever node: the key is there until then, and gone on all nodes after it."""
+    """Whichever method sets a ttl, on whichever node, the key exists until then, and on no node afterwards."""
     one, two, three = nodes
     revisions = {key: one.set(key, 1) for key in ("set", "replace", "compare_and_set", "submit", "expire")}
     begun = time.monotonic()
@@ -71,7 +71,7 @@ def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
     found = two.versioned("expire")
     assert found is None or (found.revision == revisions["expire"] and (found.ttl or 0) <= 0.42)
     for node in nodes:
-        node.barrier()  # else a node that has not heard of the key yet seems to have lost it
+        node.barrier()  # otherwise, a node that doesn't have the key yet would seem to have lost it
         for key in ("add", *revisions):
             assert gone_after(node, key, begun) >= 0.4
     with pytest.raises(KeyError):
@@ -80,8 +80,8 @@ def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
 
 
 def test_what_makes_a_key_permanent(d: Dict) -> None:
-    """A plain assignment, `update` and `expire(key, None)` make a key permanent, and so does a new one after `pop`;
-    `setdefault` and `add` change nothing of a key that is there."""
+    """Assignment, `update` and `expire(key, None)` make a key permanent, and so does storing it again after `pop`.
+    `setdefault` and `add` don't change the ttl of an existing key."""
     changes: list[Callable[[], object]] = [
         lambda: d.update({"k": 4}),
         lambda: d.expire("k", None),
@@ -98,8 +98,8 @@ def test_what_makes_a_key_permanent(d: Dict) -> None:
 
 
 def test_a_counter_keeps_the_time_that_its_first_increment_gave_it(nodes: list[Dict]) -> None:
-    """`increment(ttl=)` gives a key that it creates its time, and leaves that of a key that is there; the same in a
-    transaction and for coroutines. What is over counts as absent."""
+    """`increment(ttl=)` sets the ttl of a key that it creates, and doesn't change that of an existing one, also in
+    transactions and for coroutines. An expired key counts as missing."""
     d = nodes[1]
     begun = time.monotonic()
     assert d.increment("hits", ttl=0.4) == 1
@@ -114,7 +114,7 @@ def test_a_counter_keeps_the_time_that_its_first_increment_gave_it(nodes: list[D
 
 
 def test_a_versioned_value_has_its_ttl(d: Dict) -> None:
-    """It is a pair all the same: it can be unpacked, compared and pickled."""
+    """The result of `versioned` has a ttl, but is still a pair, which can be unpacked, compared and pickled."""
     revision = d.set("session", "alice", ttl=900)
     found = d.versioned("session", linearizable=True)
     assert found is not None and tuple(found) == ("alice", revision) and 800 < (found.ttl or 0) <= 900.1
@@ -129,7 +129,7 @@ def test_a_versioned_value_has_its_ttl(d: Dict) -> None:
 
 
 def test_value_and_ttl_are_of_one_moment(d: Dict) -> None:
-    """While others replace a key again and again, each value is seen with the ttl that it was given."""
+    """While a key is replaced again and again, `versioned` returns each value with the ttl that belongs to it."""
     stop = threading.Event()
 
     def write() -> None:
@@ -152,8 +152,8 @@ def test_value_and_ttl_are_of_one_moment(d: Dict) -> None:
 
 @pytest.mark.parametrize("ttl", [0, -1, float("inf"), float("nan"), True, "1"])
 def test_what_is_no_ttl(d: Dict, ttl: Any) -> None:
-    """A ttl that is no positive finite number is a `ValueError` where it is given, and nothing is changed by that, also
-    if the body of a transaction goes on. So is what is no lease or lock."""
+    """A ttl that isn't a positive finite number raises a `ValueError` and changes nothing, even if the body of a
+    transaction continues after it. So does a wrong lease or lock."""
 
     def refused(argument: str, call: Callable[[], object]) -> None:
         with pytest.raises(ValueError, match=argument):
@@ -178,8 +178,8 @@ def test_what_is_no_ttl(d: Dict, ttl: Any) -> None:
 
 
 def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
-    """A leader whose followers are gone can remove nothing. Still, neither its readers nor those of a process that
-    shares the node see a key whose time is over. The followers have not heard that it is, and show the key."""
+    """A leader that has lost its followers can't remove keys. Still, neither its readers nor those of an attached
+    process see a key that has expired. The followers don't know that it has, and still show it."""
     with cluster(tmp_path, options=QUICK) as nodes:
         leader = leader_of(nodes)
         others = [node for node in nodes if node is not leader]
@@ -213,7 +213,7 @@ def _cut(d: Dict, others: list[Dict]) -> None:
 
 
 def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> None:
-    """Once a key's time is over by the leader's clock, no linearizable read on any node returns it."""
+    """Once a key has expired by the leader's clock, no linearizable read on any node returns it."""
     leader = node_of(leader_of(nodes))
     for n in range(60):
         d = nodes[n % 3]
@@ -224,9 +224,20 @@ def test_a_linearizable_read_shows_nothing_that_is_over(nodes: list[Dict]) -> No
         assert d.get("brief", linearizable=True) is None
 
 
+def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None:
+    """A linearizable read returns no expired key, even while the node's thread is busy and can't remove the key."""
+    d.set("brief", 1, ttl=0.1)
+    assert d.get("brief", linearizable=True) == 1
+    with standing_still(d):
+        wait_until(lambda: d.ttl("brief") == 0, "its time is over")
+        with pytest.raises(ReadTimeout):
+            d.get("brief", linearizable=True, timeout=0.05)
+    assert d.get("brief", linearizable=True) is None
+
+
 def test_a_read_asks_again_if_its_leader_is_lost() -> None:
-    """The `Tick` that a linearizable read waits for may be lost with the leader, and its index never be reached. An
-    entry whose effect readers already see counts as applied."""
+    """If the leader is lost, so may be the `Tick` that a linearizable read waits for. The read then asks for another
+    index. An entry whose effect readers already see counts as applied."""
     asked: list[Callable[[int | None], None]] = []
     state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
     engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
@@ -247,8 +258,29 @@ def test_a_read_asks_again_if_its_leader_is_lost() -> None:
     assert released == ["first"]
 
 
+def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
+    """Expired keys are hidden before they are removed, but the revision and the locks don't change until then. So
+    `barrier` and `confirm` wait for the removal. Otherwise a revision from another node could seem to be unknown."""
+    asked: list[Callable[[int | None], None]] = []
+    state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
+    engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
+    released: list[str] = []
+    reads = Reads(engine, lambda: None)
+    confirm(reads, lambda: state.last_applied < 8, lambda: released.append("a wrong alarm"))
+    reads.submit(Read(lambda: released.append("barrier"), applied=True))
+    reads.submit(Read(lambda: released.append("get")))
+    reads.step()
+    asked.pop()(8)
+    reads.ahead = True
+    reads.release()
+    assert released == ["get"]
+    state.last_applied, reads.ahead = 8, False
+    reads.release()
+    assert released == ["get", "barrier"] and not reads.confirmed
+
+
 def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
-    """A dict in which nothing expires has no `Tick` in its log, and no entry that is not a write of its user."""
+    """If nothing expires, the log contains no `Tick`, and no entries except the program's writes."""
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         d["first"] = 0
         before = d.status().commit_index
@@ -259,7 +291,7 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         d.set("k", 1, ttl=0.1)
         gone_after(d, "k", 0)
         count = len(ticks(d))
-        assert count == 2  # one that says when it began, one that says that it is over
+        assert count == 2  # one before the write, and one that removes the key
         for number in range(20):
             d[f"k{number}"] = number
         assert len(ticks(d)) == count
@@ -267,7 +299,7 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
 
 
 def test_a_restart_pauses(tmp_path: Path) -> None:
-    """While all nodes are down no ttl passes: what was left is left, and what was due before is not there."""
+    """While all nodes are down, time stands still for ttls. Keys and locks then have as much left as before."""
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
         d.set("k", 1, ttl=1.0)

@@ -1,4 +1,4 @@
-"""The cluster's feature level, as users meet it. `pop` stands for what the present level adds."""
+"""The cluster's feature level, as users notice it. In these tests, `pop` needs the latest level."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from tests.wire_support import MODES, Certificates
 
 @pytest.fixture(autouse=True)
 def pop_needs_the_present_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does in this module."""
+    """Makes `pop` need the latest level in this module."""
     monkeypatch.setitem(cmd.LEVEL_OF, cmd.Take, LEVEL)
 
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Dict]:
-    """One of three founders, with a second one; the third one never came."""
+    """One of two running nodes in a cluster of three. The third founder was never started."""
     addresses = free_addresses(3)
     with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
         first.wait_ready(30)
@@ -42,7 +42,7 @@ def alone(tmp_path: Path) -> Iterator[Dict]:
 
 
 def test_a_node_by_itself_has_the_highest_level_at_once(tmp_path: Path) -> None:
-    """A node without other members need not wait for any, neither the first time nor after a restart."""
+    """A node without other members has the highest level immediately, both the first time and after a restart."""
     for _ in range(2):
         with ReplicatedDict[str, int](tmp_path) as d:
             d["k"] = 1
@@ -52,8 +52,7 @@ def test_a_node_by_itself_has_the_highest_level_at_once(tmp_path: Path) -> None:
 
 
 def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
-    """It is refused with the address of a member that nobody has heard of, by every way to write, and other writes are
-    not held up."""
+    """A write above the level is refused, with the address of the missing member. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
     with pytest.raises(NotCommitted, match=rf"feature level 3.*has level 2.*{missing} can't be reached.*never will be"):
@@ -65,7 +64,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
 
 
 def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Thousands that waited together get their errors together, and the node goes on."""
+    """Thousands of such writes that wait together are all refused, and the node keeps running."""
     monkeypatch.setitem(cmd.LEVEL_OF, cmd.Put, LEVEL)
     queued = alone._host.node.call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
@@ -75,7 +74,7 @@ def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatc
 
 
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
-    """A write that gives up while the level may yet rise is not applied either, and says so."""
+    """A write that times out before the level rises isn't applied, and the error says which level it needs."""
     with pytest.raises(NotCommitted, match="this write needs feature level 3"):
         alone.pop("k", None, timeout=0.05)
 
@@ -84,7 +83,7 @@ def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
 
 
 class HelloOfTheFirst(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """What release 0.1.0 says."""
+    """The `Hello` of release 0.1.0."""
 
     magic: str
     version: int
@@ -96,7 +95,7 @@ class HelloOfTheFirst(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
-    """Its hello is read, so that it can be told what to do; it reads ours, and the refusal."""
+    """Release 0.1.0 and this one can decode each other's `Hello`, so the older node gets a useful error."""
     said = ("replidict", 1, "plain", "c", "n", LOW, bytes(32))
     old = msgspec.msgpack.decode(encode(HelloOfTheFirst(*said)), type=Hello)
     assert old.release == Release(1, "0.1.0")
@@ -111,7 +110,7 @@ def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("who", ["caller", "called"])
 def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
-    """Either side may refuse the other's release; the other is told why, and neither side ever opens."""
+    """Either side can refuse the other's release. The other side gets the reason, and the connection never opens."""
     security = certificates.security(mode)
     heard: list[Any] = []
 
@@ -132,8 +131,8 @@ def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates
 
 
 def test_a_write_waits_for_a_founder_that_is_about_to_come() -> None:
-    """While a cluster is being started, a write above the level waits a moment for those that are not there yet; when
-    they come, it is done."""
+    """While a cluster is being started, a write above the level waits a moment for founders that are still missing, and
+    is applied when they come."""
     with new_cluster(1, 3, Options()) as simulated:
         first, second, third = simulated.machines.values()
         first.start()
@@ -152,8 +151,7 @@ def test_a_write_waits_for_a_founder_that_is_about_to_come() -> None:
 
 
 def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
-    """A node's file is marked for a level while an older release, which was not refused before, is still connecting:
-    that connection ends, too."""
+    """When a database is upgraded to a new level, connections to older releases are closed, even half-open ones."""
     with new_cluster(1, 3, Options()) as simulated:
         first, second, third = simulated.machines.values()
         third.release = OLDEST
@@ -163,7 +161,7 @@ def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
         engine = first.node.engine
         link = engine.peers[third.address]
         until(simulated, lambda: link.connected, "the older one has been let in")
-        link.connected = False  # not quite
+        link.connected = False  # as if it were still connecting
         with engine.store.errors("write"), engine.store._transaction():
             engine.store.format.upgrade_to(LEVEL)
         first.wake()

@@ -1,4 +1,4 @@
-"""The format of a node's file: as release 0.1.0 writes it, until its log holds what that release could not read."""
+"""The format of a node's database is that of release 0.1.0 until its log has an entry that needs a newer one."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TABLES_OF_0_1_0 = {
 
 
 def raise_level(one: Rig) -> list[Entry]:
-    """Add an entry that raises the cluster's level to the log, not yet durable."""
+    """Append an entry that raises the cluster's level to the log. It is not on disk yet."""
     entries = [Entry(one.log.last_index + 1, max(1, one.store.term), cmd.encode(cmd.RaiseLevel(2)))]
     one.store.set_vote(entries[0].term, None)
     one.log.append(entries)
@@ -39,7 +39,7 @@ def raise_level(one: Rig) -> list[Entry]:
 
 
 def tables(file: Path) -> dict[str, str]:
-    """The columns of each table, as they were declared."""
+    """The declared columns of each table."""
     with closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True)) as db:
         rows = db.execute(
             "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE '\\_%' ESCAPE '\\'"
@@ -49,8 +49,8 @@ def tables(file: Path) -> dict[str, str]:
 
 
 def test_a_new_file_is_as_the_first_release_writes_it(tmp_path: Path) -> None:
-    """Until the cluster's level is raised, a file holds the tables and facts of format 1 and nothing else, and large
-    values in their rows: release 0.1.0 may be put back."""
+    """Until the cluster's level is raised, a database has only the tables and facts of format 1, with large values in
+    their rows. So release 0.1.0 can still open it."""
     with rig(tmp_path) as one:
         one.put("k", "x" * 100_000)
         one.store.flush()
@@ -61,7 +61,7 @@ def test_a_new_file_is_as_the_first_release_writes_it(tmp_path: Path) -> None:
 
 
 def test_the_entry_that_raises_the_level_marks_the_file(tmp_path: Path) -> None:
-    """The transaction that writes it to the log brings the file to format 2, so that no crash parts the two."""
+    """The transaction that writes the entry also upgrades the database, so no crash can separate the two."""
     with rig(tmp_path, wrap=Failing) as one:
         one.put("k", 1)
         one.wrapped.statements.clear()
@@ -76,7 +76,7 @@ def test_the_entry_that_raises_the_level_marks_the_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("statement", ["CREATE TABLE kept", "PRAGMA user_version", "COMMIT"])
 def test_a_node_that_dies_on_the_way_has_the_old_format_and_no_such_entry(tmp_path: Path, statement: str) -> None:
-    """A migration that is interrupted at any step leaves a file of format 1 whose log ends before the entry."""
+    """If the upgrade is interrupted at any step, the database still has format 1, and its log ends before the entry."""
     one = Rig(tmp_path, wrap=Failing)
     one.put("k", 1)
     everything = one.everything()
@@ -93,7 +93,7 @@ def test_a_node_that_dies_on_the_way_has_the_old_format_and_no_such_entry(tmp_pa
 
 @pytest.mark.parametrize("flushed", [True, False])
 def test_the_level_is_there_after_a_restart(tmp_path: Path, flushed: bool) -> None:
-    """The level comes from the table, or from the log behind it; it begins at 1 and never falls."""
+    """After a restart, the level comes from the tables or from the log. It starts at 1 and never falls."""
     with rig(tmp_path) as one:
         assert one.machine.level == 1
     one = raised(raised(Rig(tmp_path)), 1)
@@ -110,7 +110,7 @@ def test_the_level_is_there_after_a_restart(tmp_path: Path, flushed: bool) -> No
 
 
 def test_the_level_of_an_entry_that_is_cut_off_never_was(tmp_path: Path) -> None:
-    """An entry that another leader's log takes the place of raises nothing, though the file stays marked."""
+    """If another leader's log replaces the entry, the level isn't raised, but the database keeps its new format."""
     with rig(tmp_path) as one:
         one.put("k", 1)
         (entry,) = raise_level(one)
@@ -125,7 +125,7 @@ def test_the_level_of_an_entry_that_is_cut_off_never_was(tmp_path: Path) -> None
 
 
 def test_a_level_above_ones_own_stops_the_node_in_words(tmp_path: Path) -> None:
-    """A release that meets a level it does not know says so and what to do, and has applied nothing of it."""
+    """If a release doesn't know the new level, the error says what to do, and nothing of the entry is applied."""
     machine = StateMachine(DEFAULT_CODEC)
     with pytest.raises(StorageError, match=r"level 4.*this release of replidict knows 3.*Upgrade replidict"):
         machine.apply(1, cmd.encode(cmd.RaiseLevel(LEVEL + 1)))
@@ -133,7 +133,8 @@ def test_a_level_above_ones_own_stops_the_node_in_words(tmp_path: Path) -> None:
 
 
 def test_tokens_go_on_where_a_recovery_raises_the_level(tmp_path: Path) -> None:
-    """The last entry of a disk raises the level. Whether it was committed, and locks granted since, nobody knows."""
+    """If the last entry on a disk raises the level, nobody knows whether it was committed and whether locks were
+    granted after it. So a recovered node continues with much higher tokens."""
     one = Rig(tmp_path)
     one.put("k", 1)
     one.store.flush()
@@ -149,7 +150,7 @@ def test_tokens_go_on_where_a_recovery_raises_the_level(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("large", [False, True], ids=["small values", "a large value"])
 def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, large: bool) -> None:
-    """With level 3 a file gets a number that 0.2.0 does not know, which knows 3: that of level 2 with large values."""
+    """The format for level 3 isn't 3, which release 0.2.0 knows: that is level 2 with large values."""
     with rig(tmp_path) as one:
         raised(one)
         one.put("k", "x" * 100_000 if large else 1)
@@ -166,17 +167,17 @@ def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, lar
         assert (again.content(), again.machine.level) == (expected, 3)
 
 
-# -- what is kept by name -------------------------------------------------------------------------------------------
+# -- other replicated state -----------------------------------------------------------------------------------------
 
 
 def keep(one: Rig, **rows: bytes | None) -> None:
-    """Have the next entry change rows of replicated state."""
+    """Let the next entry change rows of the table `kept`."""
     one.machine._changes.kept.update(rows)
     one.put("beside", len(rows))
 
 
 def test_rows_of_other_state_go_and_stay_with_the_entries_that_change_them(tmp_path: Path) -> None:
-    """What is put under a name is there after a restart, as it was last; what was removed is gone."""
+    """After a restart, a named row has its last value, and removed rows are gone."""
     with rig(tmp_path) as one:
         raised(one)
         keep(one, a=b"1", b=b"2", c=b"3")
@@ -206,8 +207,8 @@ def test_rows_of_other_state_go_and_stay_with_the_entries_that_change_them(tmp_p
     ],
 )
 def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement: str, reason: str) -> None:
-    """A row of other state that was changed, renamed or lost is seen when the node starts, when it is inspected, and
-    before a snapshot is installed or restored."""
+    """If a row of the table `kept` was changed, renamed or lost, that is found when the node is opened or inspected,
+    and before a snapshot is installed or restored."""
     with rig(tmp_path / "n") as one:
         raised(one)
         keep(one, a=b"1", b=b"2")
@@ -225,7 +226,7 @@ def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement
 
 
 def test_an_entry_that_can_not_be_read_ends_in_words(tmp_path: Path) -> None:
-    """The entry that raises the level, damaged: inspecting it says so, and is no traceback."""
+    """If the entry that raises the level is damaged, `inspect` says so, without a traceback."""
     with rig(tmp_path, log_retain=100) as one:
         raised(one).put("k", 1)
     with closing(sqlite3.connect(tmp_path / FILE_NAME, isolation_level=None)) as db:
@@ -239,8 +240,8 @@ def test_an_entry_that_can_not_be_read_ends_in_words(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mine", [1, 2])
 @pytest.mark.parametrize("theirs", [1, 2])
 def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, theirs: int) -> None:
-    """Whoever installs a snapshot holds what its source held, rows of other state included and no others, whatever the
-    formats of both were; its file is marked if the source's was, and stays so."""
+    """After a node has installed a snapshot, it has exactly the state of the source, whatever the formats of both were.
+    A database that has the newer format keeps it."""
     with rig(tmp_path / "source") as source, rig(tmp_path / "target") as target:
         source.put("k", 1)
         target.put("before", 1)
@@ -268,8 +269,7 @@ def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, thei
 
 
 def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
-    """A node made of a backup of format 2 has all values, also large ones, the level and all rows of other state; its
-    file has the format."""
+    """A node restored from a backup of format 2 has its values, even large ones, its level and other state."""
     with rig(tmp_path / "source") as source:
         raised(source)
         source.put("k", "x" * 100_000)
@@ -288,7 +288,7 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_of_a_later_format_is_refused_in_words(tmp_path: Path) -> None:
-    """A snapshot or backup of a newer release is not taken for damage."""
+    """A snapshot or backup from a newer release is refused as such, and not reported as damaged."""
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
         source.store.flush()

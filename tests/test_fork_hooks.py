@@ -1,14 +1,20 @@
-"""What a forked child must not keep of its parent: else it would seem to be that, when the parent has died."""
+"""A forked child closes the locks and sockets that it inherits, so nobody mistakes it for its parent."""
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
+from replidict import fork_hooks
+from replidict.fork_hooks import open_closed_in_child
 from replidict.storage.directory import Directory
 from replidict.transport import sockets as tcp_connection
 from replidict.transport import unix
@@ -17,7 +23,7 @@ from tests.clusters import free_addresses
 
 @contextmanager
 def child() -> Iterator[None]:
-    """A forked child, which has begun, and ends with this."""
+    """Fork a child, which runs until the block ends."""
     (begun, say), (over, end) = os.pipe(), os.pipe()
     pid = os.fork()
     if not pid:
@@ -36,7 +42,8 @@ def child() -> Iterator[None]:
 
 
 def test_lock_of_a_directory(tmp_path: Path) -> None:
-    """A directory can be opened again while a child lives that was forked when its parent was about to open a node."""
+    """When a node is closed, its directory can be opened again, even if a child that was forked meanwhile still
+    runs."""
     directory = Directory(tmp_path / "d")
     with child():
         directory.close()
@@ -44,7 +51,7 @@ def test_lock_of_a_directory(tmp_path: Path) -> None:
 
 
 def test_address() -> None:
-    """So can an address."""
+    """When a node is closed, its address can be used again, even if a child that was forked meanwhile still runs."""
     (address,) = free_addresses(1)
     sockets = tcp_connection.listening(address)
     with child():
@@ -55,7 +62,8 @@ def test_address() -> None:
 
 
 def test_socket_for_processes(tmp_path: Path) -> None:
-    """Nobody takes the child for the process that runs the node, and the end of a connection is noticed."""
+    """A child does not keep its parent's Unix socket open: clients see the connection close, and new ones are
+    refused."""
     listener = unix.listen(tmp_path)
     caller = unix.call(tmp_path)
     taken = unix.accept(listener)
@@ -67,3 +75,80 @@ def test_socket_for_processes(tmp_path: Path) -> None:
         with pytest.raises(ConnectionRefusedError):
             unix.call(tmp_path)
     caller.close()
+
+
+def test_accepting_waits_for_no_other_thread(tmp_path: Path) -> None:
+    """The node's thread does not wait for a thread that is forking or opening a file, because a signal handler in that
+    thread may be waiting for the node. It accepts the connection later."""
+    listener, caller = unix.listen(tmp_path), unix.call(tmp_path)
+    begun, over = threading.Event(), threading.Event()
+
+    def open_slowly() -> socket.socket:
+        begun.set()
+        assert over.wait(60)
+        return socket.socket()
+
+    opening = threading.Thread(target=lambda: open_closed_in_child(open_slowly).close())
+    opening.start()
+    assert begun.wait(60)
+    releasing = threading.Timer(10, over.set)
+    releasing.start()
+    try:
+        with pytest.raises(BlockingIOError):
+            unix.accept(listener)
+        assert not over.is_set()
+    finally:
+        releasing.cancel()
+        over.set()
+        opening.join()
+    for sock in (unix.accept(listener), caller, listener):
+        sock.close()
+
+
+def test_a_child_that_is_forked_while_a_file_is_opened_can_end() -> None:
+    """A signal handler may fork at any time. Its child gets its own `SystemExit`, not an error of a lock."""
+    pid = 0
+
+    def open_and_fork() -> socket.socket:
+        nonlocal pid
+        pid = os.fork()
+        if pid == 0:
+            raise SystemExit
+        return socket.socket()
+
+    try:
+        open_closed_in_child(open_and_fork).close()
+    except BaseException as error:  # noqa: BLE001 -- the child must end here
+        os._exit(0 if isinstance(error, SystemExit) else 1)
+    assert os.waitpid(pid, 0)[1] == 0
+
+
+def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Before Python 3.14, `multiprocessing` calls the finalizers before it waits for threads, so a thread closes the
+    dicts. Later releases call them afterwards, and would not wait for this thread."""
+    end = Mock()
+    fork_hooks._begin_end(end)
+    assert end.method_calls == [call.start()]
+    monkeypatch.setattr(threading, "main_thread", lambda: Mock(is_alive=lambda: False))
+    fork_hooks._begin_end(end)
+    assert end.method_calls == [call.start(), call.run()]
+
+
+class ClosedAlready:
+    """An object whose descriptor the program has already closed."""
+
+    def close(self) -> None:
+        raise OSError(errno.EBADF, "Bad file descriptor")
+
+
+def test_a_descriptor_that_is_already_closed() -> None:
+    """If a child can't close a descriptor, because the program has already closed it, it still closes the others."""
+    gone = [open_closed_in_child(ClosedAlready) for _ in range(30)]  # 30, because they are closed in any order
+    (address,) = free_addresses(1)
+    listening = tcp_connection.listening(address)
+    with child():
+        for sock in listening:
+            sock.close()
+        for sock in tcp_connection.listening(address):
+            sock.close()
+    assert len(gone) == 30

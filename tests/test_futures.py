@@ -1,11 +1,12 @@
-"""Many writes under way from one thread (`submit`): in order, each with its answer, and nobody waits for ever."""
+"""`submit`: one thread has many writes in flight, and each future is resolved."""
 
 from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from multiprocessing import get_context
 from pathlib import Path
@@ -27,7 +28,8 @@ def alone(tmp_path: Path) -> Iterator[Dict]:
 
 
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
-    """Each future gives the revision of its write, in the order of the calls, and what is resolved can be read."""
+    """Writes get revisions in the order in which one thread submits them, and are readable once their futures are
+    resolved."""
     under_way = [alone.submit(number % 10, number) for number in range(3_000)]
     assert [future.result(PATIENCE) for future in under_way] == list(range(1, 3_001))
     assert alone == {number % 10: number for number in range(2_990, 3_000)}
@@ -38,7 +40,7 @@ def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
 
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
-    """Nobody has to look at the futures: what was submitted before `close` is stored."""
+    """`close` waits for submitted writes, even if the program never looks at their futures."""
     opened = ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE, share=share)
     under_way = [opened.submit(number, number) for number in range(2_000)]
     opened.close()
@@ -53,7 +55,7 @@ def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> No
 
 @contextmanager
 def paused(opened: Dict) -> Iterator[None]:
-    """While this lasts the node does nothing, so that no future is resolved."""
+    """Block the node's thread, so that no future is resolved."""
     go_on = threading.Event()
     done = opened._host.node.call(lambda: go_on.wait(PATIENCE))
     try:
@@ -66,7 +68,7 @@ def paused(opened: Dict) -> Iterator[None]:
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 @pytest.mark.parametrize("share", [False, True])
 def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
-    """`multiprocessing` ends its children without `atexit`. What they have submitted is stored."""
+    """A child of `multiprocessing` ends without calling `atexit` functions, but still stores what it has submitted."""
 
     def work() -> None:
         d = ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=PATIENCE)
@@ -80,8 +82,39 @@ def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path
         assert child.exitcode == 0 and len(d) == 500
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
+@pytest.mark.parametrize("share", [False, True])
+def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share: bool) -> None:
+    """A child of `multiprocessing` closes its dicts when its threads have ended, as any other program does. An idle
+    thread of an executor does not keep it from ending."""
+
+    def work() -> None:
+        d = ReplicatedDict[str, int](tmp_path / "d", share=share, timeout=PATIENCE)
+        other = ReplicatedDict[str, int](tmp_path / "other", timeout=PATIENCE)
+
+        def write() -> None:
+            time.sleep(0.5)
+            d["a"] = other["a"] = 1
+            threading.Timer(0.5, lambda: d.set("b", other.set("b", 2))).start()
+
+        executor = ThreadPoolExecutor(1)
+        executor.submit(int).result()
+        idle.append(executor)
+        threading.Thread(target=write).start()
+
+    idle: list[ThreadPoolExecutor] = []  # keeps the executor until the child has ended
+    child = get_context("fork").Process(target=work)
+    child.start()
+    child.join(PATIENCE)
+    assert child.exitcode == 0
+    for name in ("d", "other"):
+        with ReplicatedDict[str, int](tmp_path / name, share=share and name == "d", timeout=PATIENCE) as d:
+            assert [*d] == ["a", "b"]
+
+
 def test_a_callback_may_write_and_wait(alone: Dict) -> None:
-    """A callback may use the dict, and take its time: the node goes on meanwhile, and then the other futures do."""
+    """A callback may write to the dict and block. Meanwhile the node goes on, but later futures are not resolved
+    yet."""
     holding, release = threading.Event(), threading.Event()
     written: list[int] = []
 
@@ -102,7 +135,7 @@ def test_a_callback_may_write_and_wait(alone: Dict) -> None:
 
 
 def test_a_callback_that_leaves_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """`SystemExit` in a callback is logged, and the futures behind it are resolved."""
+    """`SystemExit` in a callback is logged, and later futures are still resolved."""
 
     def leave(future: Future[int]) -> None:
         raise SystemExit
@@ -115,7 +148,7 @@ def test_a_callback_that_leaves_ends_nothing(alone: Dict, caplog: pytest.LogCapt
 
 
 def test_a_callback_may_close_the_dict(tmp_path: Path) -> None:
-    """A callback that closes the dict does not wait for itself."""
+    """A callback can close the dict: `close` does not wait for that callback."""
     opened = ReplicatedDict[str, int](tmp_path / "n", timeout=PATIENCE)
     opened.submit("a", 1).add_done_callback(lambda future: opened.close())
     wait_until(lambda: opened.status().role == "stopped", "it is closed")
@@ -125,7 +158,7 @@ def test_a_callback_may_close_the_dict(tmp_path: Path) -> None:
 
 
 def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A program that drops the future finds the failure of its write in the log."""
+    """If a write fails and the program never asks its future for the result, the error is logged."""
     address, nobody = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=0.1) as d:
         assert d.submit("a", 1).exception() is not None
@@ -135,14 +168,14 @@ def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytes
 
 
 def test_it_cannot_be_cancelled(alone: Dict) -> None:
-    """What is submitted may be sent at any moment: `cancel` says no, and the write goes on."""
+    """`cancel` returns False, because the write may already have been sent."""
     future = alone.submit("a", 1)
     assert future.cancel() is False
     assert future.result(PATIENCE) == 1
 
 
 def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
-    """Each future that fails for the same reason has an error of its own."""
+    """If several futures fail for the same reason, each has its own exception object."""
     begun, go_on = threading.Event(), threading.Event()
 
     def fail() -> None:
@@ -160,8 +193,8 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
 
 
 def test_writes_of_many_callers_share_a_batch(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the GIL, callers go on while the node's thread runs: it waits as long as more of them write, and a single
-    one never waits."""
+    """Without the GIL, the node's thread waits for more writes as long as they keep coming, so that they share a batch.
+    It does not wait if there is only one write."""
     alone[0] = 0
     node, late = alone._host.node, [3, 2]
 

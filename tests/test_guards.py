@@ -1,4 +1,4 @@
-"""The harness is tested, too: whatever guard is taken out of the engine, it notices."""
+"""Tests the simulator itself: it notices if any guard is removed from the package."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ FOUND_BY = {
     "refuse-before-it-is-proposed": 2, "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1,
     "wait-for-the-read-index": 4, "who-is-gone-leaves-the-line": 2,
 }  # fmt: skip
-"""The seeds that found these guards missing, to be tried first: that saves minutes. The others are found by seed 0.
-If the product has changed since, the remaining seeds are tried as well."""
+"""The seeds that detect the removal of these guards. They are tried first, which saves minutes. Seed 0 detects the
+others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried."""
 
 
 @pytest.mark.parametrize("guard", STORIES, ids=lambda guard: guard.name)
 def test_a_story_ends_well(guard: Guard) -> None:
-    """With all guards in place the stories told by hand end well."""
+    """With all guards in place, each scenario passes."""
     assert guard.scenario is not None
     with new_cluster(1, guard.nodes, STORY_OPTIONS) as cluster:
         guard.scenario(cluster)
@@ -33,11 +33,11 @@ def test_a_story_ends_well(guard: Guard) -> None:
 
 @pytest.mark.parametrize("guard", STORIES, ids=lambda guard: guard.name)
 def test_a_story_finds_a_missing_guard(guard: Guard) -> None:
-    """Without the guard the story ends badly."""
+    """Without the guard, its scenario violates an invariant."""
     assert find(guard)[1] is not None, guard.prevents
 
 
 @pytest.mark.parametrize("guard", BY_SEEDS, ids=lambda guard: guard.name)
 def test_the_simulator_finds_a_missing_guard(guard: Guard) -> None:
-    """Without the guard one of the first seeds, as many as the guard says, breaks an invariant."""
+    """Without the guard, one of the first `guard.within` seeds violates an invariant."""
     assert find(guard, FOUND_BY.get(guard.name))[1] is not None, guard.prevents

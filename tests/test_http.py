@@ -1,4 +1,4 @@
-"""The store over HTTP, request by request: values, keys, conditions, listings, transactions, expiry, refusals."""
+"""The HTTP API, one request at a time: values, keys, conditions, listings, transactions, expiry and errors."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def opened(tmp_path: Path) -> Iterator[Opened]:
 
 
 def test_bodies_are_text_or_bytes(opened: Opened) -> None:
-    """A body of UTF-8 is kept as a str, any other as bytes, and so is one that is sent as application/octet-stream. GET
-    gives it back, byte for byte."""
+    """A UTF-8 body is stored as a str. Any other body is stored as bytes, and so is one that is sent as
+    application/octet-stream. GET returns the same bytes."""
     d, client = opened
     form, stream = "application/x-www-form-urlencoded", "Application/Octet-Stream; x=y"
     for body, sent_as, kind, content_type in (
@@ -58,7 +58,7 @@ def test_bodies_are_text_or_bytes(opened: Opened) -> None:
 
 
 def test_the_dict_may_be_one_for_coroutines(tmp_path: Path) -> None:
-    """`asgi` takes what `replidict.aio.open` gives, and stores there. What is no dict is refused before any request."""
+    """`asgi` also accepts the dict that `replidict.aio.open` returns. Anything else raises `TypeError` at once."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d, TestClient(asgi(d.aio), base_url=BASE) as client:
         assert client.put("/kv/k", content="v").status_code == 204
         assert d == {"k": "v"}
@@ -70,7 +70,7 @@ def test_the_dict_may_be_one_for_coroutines(tmp_path: Path) -> None:
 
 
 def test_a_sub_dict_is_all_that_its_clients_reach(tmp_path: Path) -> None:
-    """Listings and transactions, too, know only the keys under its prefix, and by their short names."""
+    """Clients see only the keys under the prefix, and without the prefix. That includes listings and transactions."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d, TestClient(asgi(d.sub("p/")), base_url=BASE) as client:
         d.update({"a": "secret", "p/b": 1})
         assert client.get("/kv").json() == {"keys": ["b"], "next": None}
@@ -83,8 +83,8 @@ def test_a_sub_dict_is_all_that_its_clients_reach(tmp_path: Path) -> None:
 
 
 def test_other_values_are_shown_as_json(opened: Opened) -> None:
-    """A value of another type, which a Python program wrote, is shown as JSON, and a bytearray as its bytes. What JSON
-    can't represent is refused, not bent: no NaN as null, no number as text of a key."""
+    """GET returns values of other types, which Python programs wrote, as JSON, and a bytearray as its bytes. It refuses
+    values that JSON can't represent exactly, such as NaN or a dict whose keys are numbers."""
     d, client = opened
     values: list[tuple[Any, str]] = [
         (None, "null"),
@@ -103,7 +103,7 @@ def test_other_values_are_shown_as_json(opened: Opened) -> None:
         (dt.time(1, 2), '"01:02:00"'),
         (dt.timedelta(hours=1, seconds=2), '"PT3602S"'),
         ({"raw": b"\xff"}, '{"raw": "/w=="}'),
-        ([-(10**5000), True], "[-1" + "0" * 5000 + ", true]"),  # more digits than Python itself prints
+        ([-(10**5000), True], "[-1" + "0" * 5000 + ", true]"),  # more digits than `str` converts
     ]
     for value, shown in values:
         d["k"] = value
@@ -121,7 +121,7 @@ def test_other_values_are_shown_as_json(opened: Opened) -> None:
 
 
 def test_keys_are_any_text(opened: Opened) -> None:
-    """A key is whatever the path holds after /kv/, percent-decoded once."""
+    """A key is the part of the path after /kv/, percent-decoded once."""
     d, client = opened
     for key in ("a/b", "/", "//a//", "", ".", "..", "a/../b", "ä", "a b", "a+b", "%2F", "?", "#", "\n", "a\n", "\0"):
         assert client.put(path_of(key), content="v").status_code == 204
@@ -131,7 +131,7 @@ def test_keys_are_any_text(opened: Opened) -> None:
 
 
 def test_keys_that_are_no_text(opened: Opened) -> None:
-    """A path that is not UTF-8 is refused, and a number has no path: neither is taken for a text that looks like it."""
+    """Paths only name keys of type str: a path that is not UTF-8 is refused, and /kv/1 is not the number 1."""
     d, client = opened
     d.update({"\ufffd": "other", "a\ufffd": "other", 1: "number"})
     for method, path in product(["GET", "PUT", "DELETE"], ["/kv/%ff", "/kv/a%C3", "/kv/%ed%a0%80"]):
@@ -142,7 +142,7 @@ def test_keys_that_are_no_text(opened: Opened) -> None:
 
 
 def test_long_keys(tmp_path: Path) -> None:
-    """A key as long as the dict allows is a key; one byte more is refused with 414."""
+    """A key may be as long as the dict allows; one byte more is refused with 414."""
     options = Options(max_key_bytes=1000)
     with store(tmp_path, options=options) as (_, client):
         most = "ä" * 498 + "a"
@@ -153,7 +153,8 @@ def test_long_keys(tmp_path: Path) -> None:
 
 
 def test_largest_values(opened: Opened) -> None:
-    """The largest value that the dict takes is taken; one byte more is refused with 413, whether announced or not."""
+    """A value may be as large as the dict allows; one byte more is refused with 413, with or without a
+    Content-Length."""
     d, client = opened
     most = b"x" * (Options().max_value_bytes - 5)
     assert len(encode(most)) == Options().max_value_bytes
@@ -168,8 +169,8 @@ def test_largest_values(opened: Opened) -> None:
 
 
 def test_a_put_on_condition(opened: Opened) -> None:
-    """`If-Match` replaces what was last written with this ETag, `If-None-Match: *` stores what is absent. An ETag that
-    is older, weak or was never given matches nothing, and nothing is changed."""
+    """With `If-Match`, PUT replaces only the value that has this ETag. With `If-None-Match: *`, it only creates keys.
+    An ETag that is outdated, weak or invalid matches nothing, and nothing is written."""
     d, client = opened
     first = client.put("/kv/k", content="a").headers["ETag"]
     assert first == client.get("/kv/k").headers["ETag"] == '"1"'
@@ -183,7 +184,8 @@ def test_a_put_on_condition(opened: Opened) -> None:
 
 
 def test_conditions_that_are_none(opened: Opened) -> None:
-    """A condition that can't be read is refused, not left out; the quotes are the likeliest thing to be missing."""
+    """A malformed condition is refused, not ignored. The error shows an example, because the quotes are easily
+    forgotten."""
     d, client = opened
     d["k"] = "a"
     texts = ["1", "", '"1', '"1" "2"', "'1'", '*, "1"', 'w/"1"']
@@ -193,7 +195,7 @@ def test_conditions_that_are_none(opened: Opened) -> None:
 
 
 def test_get_if_none_match(opened: Opened) -> None:
-    """GET with the ETag of what is there gives 304 and no body; with any other, the value."""
+    """GET with `If-None-Match` returns 304 without a body if the ETag is current, and the value otherwise."""
     d, client = opened
     d["k"] = "a"
     for tags in ('"1"', '"7", "1"', 'W/"1"', "*"):
@@ -205,18 +207,26 @@ def test_get_if_none_match(opened: Opened) -> None:
 
 
 def test_get_if_match(opened: Opened) -> None:
-    """GET with If-Match gives the value only if it is of that revision."""
+    """GET with `If-Match` returns the value only if it has this ETag."""
     d, client = opened
     d["k"] = "a"
     for tags in ('"1"', "*", '"2", "1"'):
         assert client.get("/kv/k", headers={"If-Match": tags}).text == "a"
-    for tags in ('"2"', 'W/"1"'):
-        assert_problem(client.get("/kv/k", headers={"If-Match": tags}), "precondition-failed", 412)
+    assert_problem(client.get("/kv/k", headers={"If-Match": '"2"'}), "precondition-failed", 412)
     assert_problem(client.get("/kv/absent", headers={"If-Match": "*"}), "precondition-failed", 412)
 
 
+def test_an_etag_that_a_proxy_has_made_weak(opened: Opened) -> None:
+    """A weak ETag never satisfies `If-Match`. The error says where it comes from, and what to send instead."""
+    d, client = opened
+    d["k"] = "a"
+    for method in ("GET", "PUT"):
+        response = client.request(method, "/kv/k", headers={"If-Match": 'W/"1"'})
+        assert "without the W/" in assert_problem(response, "precondition-failed", 412)
+
+
 def test_what_cannot_be_done_in_one_step_is_refused(opened: Opened) -> None:
-    """A condition that can't be checked in the same step as the change is refused, and nothing is changed."""
+    """A condition that can't be checked atomically with the write is refused, and nothing is written."""
     d, client = opened
     d["k"] = "a"
     refused: list[tuple[str, Any, str]] = [
@@ -242,7 +252,7 @@ def test_what_cannot_be_done_in_one_step_is_refused(opened: Opened) -> None:
 
 
 def test_reads(opened: Opened) -> None:
-    """Every kind of read gives the value, and says when there is none. HEAD gives the headers of GET."""
+    """Every kind of read returns the value, or 404 if the key is absent. HEAD returns the headers of GET."""
     d, client = opened
     d["k"] = "a"
     for query in ("", "?consistency=local", "?consistency=linearizable", "?max_staleness=0.5"):
@@ -254,7 +264,7 @@ def test_reads(opened: Opened) -> None:
 
 
 def test_parameters_that_make_no_sense(opened: Opened) -> None:
-    """A parameter that is wrong, unknown or given twice is refused, not ignored; what takes none says so."""
+    """Parameters that are invalid, unknown or repeated are refused, not ignored. A path that takes none says so."""
     client = opened[1]
     queries = [
         "consistency=strong", "consistency=", "max_staleness=-1", "max_staleness=nan", "max_staleness=inf",
@@ -268,7 +278,7 @@ def test_parameters_that_make_no_sense(opened: Opened) -> None:
         assert "limit" in assert_problem(client.get("/kv", params={"limit": limit}), "bad-argument", 400)
     for path in ("/status", "/members", "/locks"):
         assert "none" in assert_problem(client.get(f"{path}?x=1"), "bad-argument", 400)
-    for method in ("PUT", "DELETE"):  # which have one consistency
+    for method in ("PUT", "DELETE"):  # writes take no `consistency`
         assert_problem(client.request(method, "/kv/k?consistency=linearizable"), "bad-argument", 400)
 
 
@@ -276,7 +286,8 @@ def test_parameters_that_make_no_sense(opened: Opened) -> None:
 
 
 def test_listing(opened: Opened) -> None:
-    """The keys with a prefix, in the order of their code points, page by page; what has no URL is left out."""
+    """Keys are listed by prefix, in the order of their code points, page by page. Keys that have no URL are left
+    out."""
     d, client = opened
     texts = ["b", "a/2", "a/1", "", "a", "ä", "𝄞", "\uffff", "a\n"]
     d.update(dict.fromkeys([*texts, 7, b"a", ("a",), None, "a\ud800"], 1))
@@ -290,7 +301,7 @@ def test_listing(opened: Opened) -> None:
 
 
 def test_a_page_is_never_huge(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A page of long keys ends early, with a cursor, and pages of one key go on."""
+    """A page of long keys ends early, and the next page continues after its last key."""
     d, client = opened
     monkeypatch.setattr(app_module, "MAX_PAGE_BYTES", 1000)
     d.update({f"{number}" * 600: 1 for number in range(5)})
@@ -305,7 +316,7 @@ def test_a_page_is_never_huge(opened: Opened, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_transaction(opened: Opened) -> None:
-    """All operations are done, as one revision, if every compare holds; values are what JSON says."""
+    """If all comparisons hold, all operations are applied as one revision. Values are JSON."""
     d, client = opened
     first = d.set("a", "x")
     d["n"] = 5
@@ -326,7 +337,7 @@ def test_a_transaction(opened: Opened) -> None:
 
 
 def test_a_conflict(opened: Opened) -> None:
-    """One compare that does not hold refuses all of it, and the answer names the keys."""
+    """If one comparison fails, nothing is written, and the response names the key."""
     d, client = opened
     old = d.set("a", 1)
     d["a"] = 1
@@ -339,7 +350,8 @@ def test_a_conflict(opened: Opened) -> None:
 
 
 def test_what_is_no_transaction(opened: Opened) -> None:
-    """What is no such JSON, or more than fits a command, is refused with a reason, and nothing is written."""
+    """An invalid transaction, or one that is too large for a command, is refused with a reason, and nothing is
+    written."""
     d, client = opened
     for body in (
         b"",
@@ -372,8 +384,8 @@ def test_what_is_no_transaction(opened: Opened) -> None:
 
 
 def test_increment(opened: Opened) -> None:
-    """POST adds to a number, which begins with a default, and answers with the sum as a GET would. What is no number as
-    JSON writes it is refused."""
+    """POST adds to a number, which starts at `default`, and returns the sum as GET would. An increment that is not a
+    JSON number is refused."""
     d, client = opened
     assert client.post("/kv/n?increment=1").text == "1"
     assert client.post("/kv/n?increment=-3").text == "-2"
@@ -388,7 +400,7 @@ def test_increment(opened: Opened) -> None:
 
 
 def test_what_can_not_be_incremented(opened: Opened) -> None:
-    """A value that is no number, or would be too large a one, is a 409 of its own, and nothing is changed."""
+    """If the value is not a number, or the sum would be too large, the response is 409, and nothing is written."""
     d, client = opened
     d.update({"t": "5", "huge": 1.7e308})
     asked = {"operations": [{"op": "set", "key": "x", "value": 1}, {"op": "increment", "key": "t"}]}
@@ -402,8 +414,8 @@ def test_what_can_not_be_incremented(opened: Opened) -> None:
 
 
 def test_a_ttl(opened: Opened) -> None:
-    """PUT with `ttl=`, with and without a condition, has the key go; GET says in how long; a PUT without it makes the
-    key permanent; what is no ttl is refused."""
+    """PUT with `ttl=` makes a key expire, with or without a condition, and GET returns the remaining time. PUT without
+    it makes the key permanent. An invalid ttl is refused."""
     d, client = opened
     assert client.put("/kv/k?ttl=900", content="v").status_code == 204
     assert 800 < float(client.get("/kv/k").headers["Expires-In"]) <= 900.1
@@ -418,7 +430,7 @@ def test_a_ttl(opened: Opened) -> None:
 
 
 def test_locks(opened: Opened) -> None:
-    """GET /locks tells who holds what, and the figures count leases, locks, waiters and what has expired."""
+    """GET /locks lists locks and their holders. The metrics count leases, locks, waiters and expired keys."""
     d, client = opened
     assert client.get("/locks").json() == {"locks": []}
     with d.lock("report", info="nightly") as held:
@@ -436,9 +448,9 @@ def test_locks(opened: Opened) -> None:
 
 
 def test_status_and_members(opened: Opened) -> None:
-    """/status is what `status()` says, and /members what `members()` says."""
+    """/status returns the result of `status()`, and /members that of `members()`."""
     d, client = opened
-    assert d.wait_ready()  # from here on nothing changes
+    assert d.wait_ready()  # nothing changes after this
     assert client.get("/status").json() == json.loads(json.dumps(vars(d.status())))
     [member] = client.get("/members").json()["members"]
     assert member["address"] == "local" and member["is_leader"] and member["voter"]
@@ -446,7 +458,7 @@ def test_status_and_members(opened: Opened) -> None:
 
 
 def test_probes(opened: Opened) -> None:
-    """A node that runs is healthy, and with a leader it is ready; one that has stopped is neither."""
+    """A running node is healthy, and ready if it has a leader. A stopped node is neither."""
     d, client = opened
     assert client.get("/healthz").json() == {"status": "ok"}
     assert client.get("/readyz").json() == {"status": "ready"}
@@ -458,7 +470,8 @@ def test_probes(opened: Opened) -> None:
 
 
 def test_without_a_quorum(tmp_path: Path) -> None:
-    """Without a majority, what needs one is 503 with Retry-After, in the time given; local reads and health go on."""
+    """Without a majority, requests that need one fail within their timeout, with 503 and Retry-After. Local reads and
+    health checks still work."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0) as d, client_of(d) as client:
         for method, path, name in (
@@ -478,7 +491,7 @@ def test_without_a_quorum(tmp_path: Path) -> None:
 
 
 def test_every_error_has_its_answer() -> None:
-    """Each public error has an answer that says as much: 503 is surely not done, 504 may be."""
+    """Every public error has a response. Retry-After is sent only with errors that a retry may solve."""
     names = {
         "DiskFull": "disk-full",
         "NotCommitted": "not-committed", "RemovedError": "removed", "OutcomeUnknown": "outcome-unknown",
@@ -486,7 +499,7 @@ def test_every_error_has_its_answer() -> None:
         "EncodingError": "bad-argument", "DecodingError": "undecodable", "SecurityError": "internal",
         "ReplidictError": "internal", "TransactionConflict": "transaction-conflict",
         "HistoryLost": "history-lost", "LeaseLost": "not-committed", "LockLost": "not-committed",
-        "LockTimeout": "internal",  # nothing over HTTP waits for a lock
+        "LockTimeout": "internal",  # no HTTP request waits for a lock
     }  # fmt: skip
     public = vars(replidict).values()
     errors = [each for each in public if isinstance(each, type) and issubclass(each, replidict.ReplidictError)]
@@ -500,11 +513,12 @@ def test_every_error_has_its_answer() -> None:
         assert ("Retry-After" in problem.headers) == (name in ("not-committed", "read-timeout"))
 
 
-# -- refusals of the framework --------------------------------------------------------------------------------------
+# -- errors of the framework ----------------------------------------------------------------------------------------
 
 
 def test_bad_paths_and_methods(opened: Opened) -> None:
-    """A path that is not there is 404, and says which are; a method that a path has not is 405, with those it has."""
+    """An unknown path is 404, with a list of the paths. A method that the path doesn't support is 405, with those it
+    does."""
     d, client = opened
     for path in ("/page", "/kv2", "/nope", "/status/", "/KV/k", "/kvx/k"):
         detail = assert_problem(client.get(path), None, 404)
@@ -518,7 +532,7 @@ def test_bad_paths_and_methods(opened: Opened) -> None:
 
 
 def test_an_error_nobody_foresaw(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An internal error is 500 without a word about the inside, and is counted as such."""
+    """An internal error is a 500 that reveals no details, and it is counted as such."""
     monkeypatch.setattr(app_module, "value_of", None)
     with TestClient(asgi(opened[0]), base_url=BASE, raise_server_exceptions=False) as client:
         assert "NoneType" not in assert_problem(client.put("/kv/k", content="v"), "internal", 500)
@@ -532,7 +546,7 @@ TOKEN = "correct-horse-battery"
 
 
 def test_an_empty_token_protects_nothing(opened: Opened) -> None:
-    """As an environment variable gives it that is not set: it is refused before anything is served."""
+    """An empty token is refused before anything is served: it may come from an environment variable that is not set."""
     token: Any
     for token in ("", " \n", b"bytes"):
         with pytest.raises(ValueError, match="token= must be a non-empty str"):
@@ -540,7 +554,7 @@ def test_an_empty_token_protects_nothing(opened: Opened) -> None:
 
 
 def test_the_token(tmp_path: Path) -> None:
-    """With a token, all but the probes need it, exactly it, and say how to send it."""
+    """With a token, every path except the probes requires exactly this token, and the error says how to send it."""
     with store(tmp_path, token=TOKEN) as (d, client):
         right = {"Authorization": f"Bearer {TOKEN}"}
         for path in ("/kv/k", "/kv", "/status", "/members", "/metrics", "/nope", "/healthz/"):
@@ -561,7 +575,7 @@ def test_the_token(tmp_path: Path) -> None:
 
 
 def test_without_a_token_only_loopback_is_meant(opened: Opened) -> None:
-    """Without a token, a request that names another host is refused: a browser may have been led here."""
+    """Without a token, a request for a host other than loopback is refused: a malicious web page may have sent it."""
     client = opened[1]
     loopback = ["localhost", "localhost:8001", "127.0.0.1:8001", "127.1.2.3", "[::1]:8001", "[::1]", "LOCALHOST:1"]
     for host in loopback:
@@ -585,7 +599,7 @@ def samples_of(client: TestClient) -> dict[tuple[str, tuple[tuple[str, str], ...
 
 
 def test_metrics(opened: Opened) -> None:
-    """The figures are those of `status()` and of the requests that were answered."""
+    """The metrics agree with `status()` and with the requests that were answered."""
     d, client = opened
     for number in range(3):
         client.put(f"/kv/{number}", content="v")
@@ -604,11 +618,11 @@ def test_metrics(opened: Opened) -> None:
     assert samples["replidict_http_requests_total", labels("PUT", 204)] == 3
     assert samples["replidict_http_requests_total", labels("GET", 404)] == 1
     assert samples["replidict_http_request_seconds_count", labels("PUT", 0)[:2]] == 3
-    assert samples["replidict_http_requests_under_way", ()] == 1  # the question itself
+    assert samples["replidict_http_requests_under_way", ()] == 1  # the request for the metrics
 
 
 def test_labels_are_few(opened: Opened) -> None:
-    """Whatever is asked for, the figures take no more labels: no key, path or method of a client's choice is one."""
+    """Clients can't create new labels in the metrics: keys, unknown paths and unknown methods are not labels."""
     _, client = opened
     for letter in "abcXYZ":
         for path in (f"/kv/{letter}", f"/{letter}", f"/kv?prefix={letter}"):
@@ -619,7 +633,7 @@ def test_labels_are_few(opened: Opened) -> None:
 
 
 def test_every_route_and_method_is_counted_by_its_name(opened: Opened) -> None:
-    """The metrics know every route and every method there is."""
+    """`METHODS` and `ROUTES`, which the metrics use as labels, contain every method and route of the app."""
     found = [route for route in asgi(opened[0]).routes if isinstance(route, Route)]
     routes = {route.path for route in found}
     assert {method for route in found for method in route.methods or ()} <= METHODS

@@ -1,4 +1,4 @@
-"""`replidict serve`, as a user runs it: processes, curl, signals."""
+"""`replidict serve`, as users run it: with processes, curl and signals."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def ports(count: int) -> list[str]:
 
 @contextmanager
 def three(root: Path) -> Iterator[tuple[list[Serve], list[str]]]:
-    """The three nodes of the exercise, one founded and two that joined, all of them voters, and where they serve."""
+    """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
+    and their URLs."""
     raft, http = ports(3), ports(3)
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
     nodes = [
@@ -56,12 +57,12 @@ def members(url: str) -> list[dict[str, object]]:
 
 
 def is_ready(url: str) -> None:
-    """In a moment, this node is up to date."""
+    """Wait until this node is ready."""
     wait_until(lambda: code(f"{url}/readyz") == 200, f"{url} is ready", 60)
 
 
 def leader_of(urls: list[str]) -> int:
-    """The number of the node that leads, once all that answer agree."""
+    """Wait until all running nodes agree on a leader, and return its number."""
     found: list[int] = []
 
     def agreed() -> bool:
@@ -74,13 +75,13 @@ def leader_of(urls: list[str]) -> int:
 
 
 def reads(url: str, key: str, value: str) -> None:
-    """In a moment, a plain GET there gives this value."""
+    """Wait until a plain GET on this node returns the value."""
     wait_until(lambda: curl(f"{url}/kv/{key}") == value, f"{url} has {key}={value}")
 
 
 def test_the_exercise(tmp_path: Path) -> None:
-    """One node bootstrapped, two joined, curl, the leader killed, curl again, the leader back: what was written is
-    everywhere."""
+    """One node founds a cluster and two join. When the leader is killed, the others go on, and when it is back, every
+    node has every write."""
     with three(tmp_path) as (nodes, urls):
         assert curl("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == ""
         assert curl(f"{urls[0]}/kv/hello") == "distributed"
@@ -112,7 +113,7 @@ def test_the_exercise(tmp_path: Path) -> None:
 
 
 def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
-    """SIGTERM and SIGINT end a node in order: the leader hands over first, and can be started again."""
+    """On SIGTERM or SIGINT, a leader transfers its leadership and exits with status 0. It can be started again."""
     with three(tmp_path) as (nodes, urls):
         for number in (signal.SIGTERM, signal.SIGINT):
             leading = leader_of(urls)
@@ -127,7 +128,7 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
 
 
 def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
-    """A node that can't write any more ends its process with the exit status of a disk, and says what failed."""
+    """A node that can't write to its disk any more exits with status 5, and says what failed."""
     [raft, http] = ports(2)
     node = Serve(tmp_path, "solo", "--addr", f"localhost:{raft}", "--http", f":{http}", "--bootstrap")
     with all_closed([node]):
@@ -145,13 +146,13 @@ def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("descriptors", [300, 64])
 def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None:
-    """400 idle clients are refused before a process that may open 300 files has none left. One that may open 64 runs
-    out of them, says so once, and goes on when the clients have left."""
+    """With 300 file descriptors, a process refuses some of 400 idle clients before it runs out of descriptors. With 64
+    it runs out, logs that once, and recovers when the clients have disconnected."""
     [raft, http] = ports(2)
     node = Serve(tmp_path, "solo", "--addr", f"localhost:{raft}", "--http", f":{http}", "--bootstrap")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with all_closed([node]), ExitStack() as clients:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, hard))  # which the node inherits
+        resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, hard))  # the node inherits this limit
         try:
             node.start()
         finally:
@@ -170,7 +171,8 @@ def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None
 
 
 def test_secrets_and_tokens(tmp_path: Path) -> None:
-    """Off loopback it serves with a token. Its log has neither the token nor the secret. SIGHUP does not end it."""
+    """With a token, a node can serve HTTP on all interfaces. Its log contains neither the token nor the secret. SIGHUP
+    does not stop it."""
     [raft, http] = ports(2)
     (tmp_path / "secret").write_text("a shared secret\n")
     (tmp_path / "token").write_text("a-token-in-a-file\n")
@@ -186,8 +188,8 @@ def test_secrets_and_tokens(tmp_path: Path) -> None:
 
 
 def test_certificates_are_renewed(tmp_path: Path) -> None:
-    """SIGHUP has a node read its certificates again: its status says when the new one ends. One that can't be used is
-    reported, and the old one stays in use."""
+    """On SIGHUP, a node reads its certificates again, and its status says when the new one expires. If the new one
+    can't be used, the node logs that and keeps the old one."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     [raft, http] = ports(2)
@@ -223,14 +225,14 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.Signals) -> None:
-    """A node that can't reach the cluster that it is to join ends at once when it is told to."""
+    """A node that can't reach the cluster that it should join stops at once on SIGTERM or SIGINT."""
     [raft, http] = ports(2)
     with socket.create_server(("localhost", 0)) as silent:
         member = f"localhost:{silent.getsockname()[1]}"
         arguments = f"serve --id n --addr localhost:{raft} --http :{http} --join {member}".split()
         joining = subprocess.Popen([COMMAND, *arguments], cwd=tmp_path, env=environment({}), stderr=subprocess.PIPE)
         with joining:
-            silent.accept()[0].close()  # it calls
+            silent.accept()[0].close()  # the node has tried to join
             joining.send_signal(number)
             assert joining.stderr is not None
             said = joining.stderr.read().decode()
@@ -238,7 +240,7 @@ def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.S
 
 
 def test_options_that_make_no_sense(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says which, and makes nothing."""
+    """Missing or contradictory options are named in the error, and nothing is created."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(server, "run", None)
     for arguments, message in {
@@ -259,12 +261,12 @@ def test_options_that_make_no_sense(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     ("arguments", "exit_status", "message"),
     [
         ("--addr localhost:{} --http 0.0.0.0:{}", 7, "not on loopback.*--http-token-file"),
-        ("--addr 127.1:{} --http :{}", 7, "not on loopback.*--secret-file"),  # it is, but does not surely look so
+        ("--addr 127.1:{} --http :{}", 7, "not on loopback.*--secret-file"),  # loopback, but in an unusual form
         ("--addr localhost:{} --http :{} --data file", 5, "file"),
     ],
 )
 def test_what_it_refuses(tmp_path: Path, arguments: str, exit_status: int, message: str) -> None:
-    """What can't be served ends with one message that says why, and leaves no node behind."""
+    """If a node can't be served, the command exits with one message that says why, and creates no database."""
     (tmp_path / "file").write_text("in the way")
     found, output = Serve(tmp_path, "n", "--bootstrap", *arguments.format(*ports(2)).split()).run()
     assert found == exit_status and "Traceback" not in output, output
@@ -274,8 +276,10 @@ def test_what_it_refuses(tmp_path: Path, arguments: str, exit_status: int, messa
 
 
 def test_one_command_for_all_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without --id a node goes by the host's name, but its directory does not: a host may get another name. A node that
-    exists is given the founders, too: it may have been founded alone."""
+    """The same command starts a new node and an existing one.
+
+    Without --id, the node is named after the host, but its directory is not, because the host may be renamed. The
+    founders are also passed to an existing node, because it may have been founded alone."""
     runs: list[tuple[Any, ...]] = []
     monkeypatch.setattr(server, "run", lambda *given: runs.append(given))
     monkeypatch.chdir(tmp_path)

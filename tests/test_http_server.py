@@ -1,4 +1,4 @@
-"""The store over real sockets: clients that are slow, many, greedy or wrong, and a server that ends in order."""
+"""The HTTP server over real sockets: slow, greedy and malformed clients, too many connections, and shutdown."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import logging
 import select
 import socket
 import threading
+import time
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -30,7 +31,7 @@ OPTIONS = Options(durability="process")
 
 @contextmanager
 def serving(d: Dict, *, token: str | None = None) -> Iterator[tuple[int, HttpServer]]:
-    """The dict on a port of its own, until this ends."""
+    """Serve the dict on a free port."""
     bound = listening(":0")
     port = bound.getsockname()[1]
     served = HttpServer(asgi(d, token=token), bound, OPTIONS)
@@ -49,7 +50,7 @@ def opened(tmp_path: Path) -> Iterator[tuple[Dict, int]]:
 
 
 class Client:
-    """A connection on which bytes are sent as they are, and answers read one by one."""
+    """A connection that sends raw bytes and reads responses one by one."""
 
     def __init__(self, port: int, receive_buffer: int | None = None) -> None:
         self.socket = socket.socket()
@@ -73,7 +74,7 @@ class Client:
         return self._answer()[::2]
 
     def problem(self) -> str:
-        """The type of the next answer, which is a problem, without `urn:replidict:`."""
+        """Read the next response, which must be a problem, and return its type without `urn:replidict:`."""
         status, headers, content = self._answer()
         body = json.loads(content)
         assert headers["content-type"] == "application/problem+json"
@@ -94,7 +95,7 @@ class Client:
         raise ConnectionError("the server has hung up")
 
     def ends(self) -> None:
-        """The server hangs up, in order or not, whatever comes before."""
+        """Read until the server closes or resets the connection."""
         try:
             while self._file.read1():
                 pass
@@ -104,7 +105,7 @@ class Client:
 
 @contextmanager
 def clients(port: int, requests: Collection[bytes]) -> Iterator[list[Client]]:
-    """A client for each of these requests, which are all sent before an answer is read."""
+    """Open a connection for each request, and send all requests before any response is read."""
     with ExitStack() as stack:
         found = [stack.enter_context(Client(port)) for _ in requests]
         for client, each in zip(found, requests, strict=True):
@@ -136,7 +137,7 @@ GET = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 def test_dots_are_text(opened: tuple[Dict, int]) -> None:
-    """The server resolves no dots: a key may hold them."""
+    """The server does not resolve dots in paths, so keys may contain them."""
     d, port = opened
     for path in (".", "..", "a/../b", "./a", "%2e/b"):
         assert request(port, "PUT", f"/kv/{path}", b"v")[0] == 204
@@ -144,7 +145,7 @@ def test_dots_are_text(opened: tuple[Dict, int]) -> None:
 
 
 def test_a_percent_sign_that_begins_no_escape(opened: tuple[Dict, int]) -> None:
-    """A lone % is not taken for the character, as which another URL stands already."""
+    """A % that begins no escape is refused. It does not stand for the character %, whose URL is %25."""
     d, port = opened
     d["%"] = d["100%"] = "v"
     paths = ["/kv/%", "/kv/100%", "/kv/a%4", "/kv/a%zz/b"]
@@ -159,7 +160,7 @@ def test_a_percent_sign_that_begins_no_escape(opened: tuple[Dict, int]) -> None:
 
 
 def test_a_body_that_is_announced_and_empty(opened: tuple[Dict, int]) -> None:
-    """A client that asks whether to send a body, and has none, is answered at once, and may reuse the connection."""
+    """A client that sends `Expect: 100-continue` but no body is answered at once, and can reuse the connection."""
     d, port = opened
     for length in ("Content-Length: 0\r\n", ""):
         for method, status in (("GET", 200), ("PUT", 204), ("DELETE", 204), ("PATCH", 405)):
@@ -177,7 +178,7 @@ def test_a_body_that_is_announced_and_empty(opened: tuple[Dict, int]) -> None:
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All patience is a moment."""
+    """Shorten the server's time limits."""
     monkeypatch.setattr(server, "HEAD_SECONDS", 0.3)
     monkeypatch.setattr(server, "TAKING_SECONDS", 0.3)
     monkeypatch.setattr(server, "CHECK_SECONDS", 0.05)
@@ -185,7 +186,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_slow_requests(hurried: None, opened: tuple[Dict, int]) -> None:
-    """A client that does not get to the end of its request, its head or its body, is told so and let go of, and nothing
+    """A client that does not finish the head or body of its request in time gets an error and is disconnected. Nothing
     is written."""
     d, port = opened
     heads = [b"", b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
@@ -199,7 +200,7 @@ def test_slow_requests(hurried: None, opened: tuple[Dict, int]) -> None:
 
 
 def test_a_body_in_drops(hurried: None, opened: tuple[Dict, int]) -> None:
-    """The time for a body is for the whole of it: bytes now and then do not extend it."""
+    """The time limit is for the whole body: a byte now and then does not extend it."""
     with Client(opened[1]) as client:
         client.send(put("/kv/k", length=1_000_000))
         while not select.select([client.socket], [], [], 0.02)[0]:
@@ -208,20 +209,20 @@ def test_a_body_in_drops(hurried: None, opened: tuple[Dict, int]) -> None:
 
 
 def test_idle_connections_stay(hurried: None, opened: tuple[Dict, int]) -> None:
-    """A connection that waits between two requests is not taken for a slow one."""
+    """A connection that is idle between two requests is not treated as a slow one."""
     _, port = opened
     with Client(port) as idle:
         idle.send(GET)
         assert idle.answer()[1]
         for _ in range(2):
             with Client(port) as slow:
-                assert slow.problem() == "request-too-slow"  # so long has passed, and more than once
+                assert slow.problem() == "request-too-slow"  # the time limit has passed
         idle.send(GET)
         assert idle.answer()[0] == 404
 
 
 def test_clients_that_take_no_answer(hurried: None, opened: tuple[Dict, int]) -> None:
-    """A client that asks for much and takes nothing is cut off, and what was held for it is freed."""
+    """A client that requests much and reads nothing is disconnected."""
     d, port = opened
     d["k"] = "x" * 4_000_000
     with Client(port, receive_buffer=4096) as client:
@@ -230,11 +231,29 @@ def test_clients_that_take_no_answer(hurried: None, opened: tuple[Dict, int]) ->
         wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
 
 
+def test_clients_that_take_an_answer_slowly(
+    hurried: None, monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]
+) -> None:
+    """A client that keeps reading gets the whole response, however long that takes."""
+    d, port = opened
+    monkeypatch.setattr(server, "TAKING_SECONDS", 0.6)
+    d["k"] = "x" * 4_000_000
+    with Client(port, receive_buffer=65536) as client:
+        client.send(GET * 2)
+        left = 8_000_000
+        while left > 0:
+            time.sleep(0.01)
+            part = client.socket.recv(40_000)
+            assert part, "the server has cut it off"
+            left -= len(part)
+
+
 # -- greedy clients -------------------------------------------------------------------------------------------------
 
 
 def test_too_large_a_body_is_told_in_time(opened: tuple[Dict, int]) -> None:
-    """413 comes before the body is over; a client that goes on for a while still gets it, and may go on afterwards."""
+    """413 is sent before the body is complete. A client that finishes its body gets it, too, and can reuse the
+    connection."""
     d, port = opened
     size = OPTIONS.max_value_bytes
     chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n" % size
@@ -252,7 +271,7 @@ def test_too_large_a_body_is_told_in_time(opened: tuple[Dict, int]) -> None:
 
 
 def test_bodies_without_end(opened: tuple[Dict, int]) -> None:
-    """A client that sends on and on after its refusal is cut off."""
+    """A client that keeps sending after it was refused is disconnected."""
     _, port = opened
     with Client(port) as client:
         client.send(put("/kv/k", length=2**40))
@@ -263,7 +282,7 @@ def test_bodies_without_end(opened: tuple[Dict, int]) -> None:
 
 
 def test_bodies_together(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]) -> None:
-    """Bodies that together would hold too much memory are refused, and those that went before are taken."""
+    """If the bodies of several requests would take too much memory together, the latest are refused."""
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
     d, _ = opened
     size = OPTIONS.max_value_bytes - 1000
@@ -283,8 +302,8 @@ def test_bodies_together(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, in
 
 
 def test_the_bound_of_heads(opened: tuple[Dict, int]) -> None:
-    """Headers and query together may have 64 KiB, beside the longest key there can be; one byte more is 431, whatever
-    the head is full of, and also before it ends."""
+    """Headers and query may have 64 KiB in total, in addition to the longest possible key. One byte more is refused
+    with 431, even before the head is complete."""
     _, port = opened
     longest = path_of("ä" * ((OPTIONS.max_key_bytes - 4) // 2) + "a").encode()
     bound = 64 * 1024 - len(b"Host: localhost\r\nX: \r\n")
@@ -306,7 +325,7 @@ def test_the_bound_of_heads(opened: tuple[Dict, int]) -> None:
 
 
 def test_what_is_no_http(opened: tuple[Dict, int]) -> None:
-    """What is no HTTP/1.1 is told so, in the form of all other errors, and writes nothing."""
+    """A request that is not valid HTTP/1.1 gets an error in the usual format, and writes nothing."""
     d, port = opened
     chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     for sent in (
@@ -329,7 +348,8 @@ def test_what_is_no_http(opened: tuple[Dict, int]) -> None:
 
 
 def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]) -> None:
-    """Above the bound, a client is told so and let go of; far above it just ends; below it all go on."""
+    """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
+    affected."""
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
     monkeypatch.setattr(server, "TURNED_AWAY", 2)
     _, port = opened
@@ -353,7 +373,7 @@ def _served(port: int) -> bool:
 
 
 def test_pipelined_requests(opened: tuple[Dict, int]) -> None:
-    """Requests sent all at once are answered in their order."""
+    """Pipelined requests are answered in order."""
     _, port = opened
     with Client(port) as client:
         client.send(b"".join(put("/kv/k", b"%d" % n) + GET for n in range(20)))
@@ -363,7 +383,7 @@ def test_pipelined_requests(opened: tuple[Dict, int]) -> None:
 
 
 def test_clients_that_close_their_half(opened: tuple[Dict, int]) -> None:
-    """A client that sends no more than its requests, and says so, gets all of its answers, and then the end."""
+    """A client that shuts down its sending side still gets all its responses. Then the server closes the connection."""
     _, port = opened
     with Client(port) as client:
         client.send(put("/kv/k", b"v") + put("/kv/k", b"w") + GET.replace(b"/k ", b"/k?consistency=linearizable "))
@@ -378,7 +398,7 @@ def test_clients_that_close_their_half(opened: tuple[Dict, int]) -> None:
 
 
 def test_targets_with_a_host(opened: tuple[Dict, int]) -> None:
-    """A target may name the host, which then counts, whatever the Host header says."""
+    """If the request target names a host, that one counts, not the Host header."""
     d, port = opened
     d["k"] = "v"
     for target, problem in {
@@ -397,7 +417,8 @@ def test_targets_with_a_host(opened: tuple[Dict, int]) -> None:
 
 
 def test_answers_do_not_wait_for_acknowledgements(tmp_path: Path) -> None:
-    """An answer goes out whole at once (TCP_NODELAY): its second part never waits until the client has the first."""
+    """The server sets TCP_NODELAY, so the rest of a response never waits until the client has acknowledged its
+    beginning."""
     with (
         ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d,
         serving(d) as (port, served),
@@ -411,17 +432,17 @@ def test_answers_do_not_wait_for_acknowledgements(tmp_path: Path) -> None:
         assert taken.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-# -- the end --------------------------------------------------------------------------------------------------------
+# -- shutdown -------------------------------------------------------------------------------------------------------
 
 
 def test_what_is_under_way_is_finished(tmp_path: Path) -> None:
-    """A server that is told to stop takes no more connections, and answers what it was asked before."""
+    """A server that is stopped accepts no more connections, and finishes the requests in progress."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0) as d, serving(d) as (port, served), Client(port) as client:
         client.send(put("/kv/k?timeout=60", b"v"))
         with Client(port) as idle:
             idle.send(GET)
-            assert idle.answer()[1]  # so the first request is under way, too
+            assert idle.answer()[1]  # so the first request has arrived, too
             served.stop()
             idle.ends()
         wait_until(lambda: not _listens(port), "nobody listens any more")
@@ -438,13 +459,14 @@ def _listens(port: int) -> bool:
 
 
 def under_way(port: int, count: int) -> None:
-    """In a moment, the server is at work on so many requests, beside the one that asks it."""
+    """Wait until the server is handling `count` requests besides the one that asks."""
     figure = f"requests_under_way {count + 1}.0".encode()
     wait_until(lambda: figure in request(port, "GET", "/metrics")[1], f"{count} are under way")
 
 
 def test_the_end_waits_only_so_long(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A request that does not end in time is told what is known: a write that began may be done, the rest is not."""
+    """A request that outlasts the shutdown timeout gets `outcome-unknown` if it has begun to write, and `closed`
+    otherwise."""
     monkeypatch.setattr(server, "GRACE_SECONDS", 1)
     sent = {
         put("/kv/k?timeout=60", b"v"): "outcome-unknown",
@@ -462,20 +484,20 @@ def test_the_end_waits_only_so_long(monkeypatch: pytest.MonkeyPatch, tmp_path: P
 
 
 def test_writes_that_wait_hold_up_nothing_else(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """While more writes wait for a majority than there are threads for them, probes and reads are answered. At the end,
-    the writes for which no thread was free are told that they were not done."""
+    """While many writes wait for a majority, probes and reads are answered. On shutdown, the writes get
+    `outcome-unknown`."""
     monkeypatch.setattr(server, "GRACE_SECONDS", 1)
     sent = [put("/kv/k?timeout=60", b"v")] * 70
     with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
         under_way(port, 70)
         assert [request(port, "GET", path)[0] for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 404]
         served.stop()
-        assert sorted(client.problem() for client in asking) == ["closed"] * 6 + ["outcome-unknown"] * 64
+        assert sorted(client.problem() for client in asking) == ["outcome-unknown"] * 70
         served.wait()
 
 
 def test_two_signals_are_no_error(opened: tuple[Dict, int], caplog: pytest.LogCaptureFixture) -> None:
-    """Who presses Ctrl-C twice, to end it quickly, finds no error in the log."""
+    """Pressing Ctrl-C twice logs no error."""
     with serving(opened[0]) as (_, served):
         served.stop()
         served.stop()
@@ -487,7 +509,7 @@ def test_two_signals_are_no_error(opened: tuple[Dict, int], caplog: pytest.LogCa
 
 
 def test_where_it_listens() -> None:
-    """Without a host it listens on loopback. An address that is none is refused by name."""
+    """Without a host, the server listens on loopback. Invalid addresses are refused."""
     for address, host in ((":0", "127.0.0.1"), ("localhost:0", "127.0.0.1"), ("[::1]:0", "::1")):
         with listening(address) as bound:
             assert bound.getsockname()[0] == host
@@ -498,8 +520,8 @@ def test_where_it_listens() -> None:
 
 
 def test_an_address_in_use(opened: tuple[Dict, int]) -> None:
-    """A port that another has is refused by name; so is one on which somebody listens once it is bound, the node itself
-    for instance."""
+    """A port that is in use is refused, and the error names it. That includes a port on which another socket, such as
+    the node's, starts to listen after the server has bound it."""
     with listening(":0") as bound, socket.socket() as node:
         node.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         node.bind(bound.getsockname())
@@ -512,7 +534,7 @@ def test_an_address_in_use(opened: tuple[Dict, int]) -> None:
 
 
 def test_off_loopback_needs_a_token() -> None:
-    """Off loopback it does not listen without a token."""
+    """Without a token, the server refuses to listen on addresses other than loopback."""
     for address in ("0.0.0.0:0", "[::]:0"):
         with listening(address) as bound:
             with pytest.raises(SecurityError, match="--http-token-file"):
@@ -521,7 +543,8 @@ def test_off_loopback_needs_a_token() -> None:
 
 
 def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A token is read from a file, else from the environment, and is at least something; errors never show it."""
+    """The token is read from a file, or else from the environment. Empty, short or malformed tokens are refused, and
+    errors never show them."""
     file = tmp_path / "token"
     monkeypatch.delenv("REPLIDICT_HTTP_TOKEN", raising=False)
     assert token_of(None) is None
@@ -545,7 +568,8 @@ def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_lane_is_bounded() -> None:
-    """A bulkhead runs so many calls, lets so many wait, refuses the rest; one whose time is over never begins."""
+    """A bulkhead limits how many calls run and how many wait, and refuses the rest. A call that waits for too long
+    never runs."""
     go = threading.Event()
     ran: list[str] = []
 
@@ -557,17 +581,17 @@ def test_a_lane_is_bounded() -> None:
             ran.append(name)
             return name
 
-        first = asyncio.ensure_future(bulkhead.run(lambda _: work("first"), 30.0))
-        second = asyncio.ensure_future(bulkhead.run(lambda _: work("second"), 30.0))
-        late = asyncio.ensure_future(bulkhead.run(lambda _: work("late"), 0.01))
+        first = asyncio.ensure_future(bulkhead.run(lambda: work("first"), 30.0))
+        second = asyncio.ensure_future(bulkhead.run(lambda: work("second"), 30.0))
+        late = asyncio.ensure_future(bulkhead.run(lambda: work("late"), 0.01))
         await asyncio.sleep(0.05)
         with pytest.raises(Problem, match="too many"):
-            await bulkhead.run(lambda _: work("above"), 30.0)
+            await bulkhead.run(lambda: work("above"), 30.0)
         go.set()
         assert (await first, await second) == ("first", "second")
         with pytest.raises(Problem, match="did not begin"):
             await late
-        assert await bulkhead.run(lambda left: work("again" if left > 29 else "late"), 30.0) == "again"
+        assert await bulkhead.run(lambda: work("again"), 30.0) == "again"
         bulkhead.close()
 
     asyncio.run(check())

@@ -1,4 +1,4 @@
-"""GET /watch over real sockets: what is told, where a client goes on, what one may cost, and how it ends."""
+"""GET /watch over real sockets: events, resuming, limits, and how a stream ends."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from replidict import Options, ReplicatedDict
 from replidict.http import server, streams
 from tests.clusters import Dict, wait_until
 from tests.event_source import EventSource
+from tests.test_contrib_opened import Unreadable
 from tests.test_http_server import OPTIONS, clients, request, serving
 
 
 @pytest.fixture(autouse=True)
 def rare_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stream needs no heartbeat to find that its client is gone."""
+    """Disable heartbeats: a stream must notice without them that its client has disconnected."""
     monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 1000.0)
 
 
@@ -30,8 +31,8 @@ def opened(tmp_path: Path) -> Iterator[tuple[Dict, int]]:
 
 
 def test_changes_arrive_as_events(opened: tuple[Dict, int]) -> None:
-    """Each command is one event, whose id is its revision; keys that are no text are left out, and what JSON can't say
-    is named."""
+    """Each command is one event, whose id is its revision. Keys that are not of type str are left out, and values that
+    JSON can't represent are marked."""
     d, port = opened
     with EventSource(port, "?prefix=a&after=0") as source:
         assert source.headers["content-type"] == "text/event-stream; charset=utf-8"
@@ -53,7 +54,8 @@ def test_changes_arrive_as_events(opened: tuple[Dict, int]) -> None:
 
 
 def test_a_client_goes_on_where_it_was(opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """`Last-Event-ID` counts before `after=`; the id moves on with heartbeats, though nothing of interest happens."""
+    """`Last-Event-ID` takes precedence over `after=`. Heartbeats advance the id even if no change matches the
+    prefix."""
     d, port = opened
     for number in range(5):
         d["a"] = number
@@ -69,7 +71,8 @@ def test_a_client_goes_on_where_it_was(opened: tuple[Dict, int], monkeypatch: py
 
 
 def test_what_is_no_longer_known_is_said(tmp_path: Path) -> None:
-    """410 when the history does not reach back so far; an event, and the end, when a slow client falls out of it."""
+    """If the history does not reach back to `after=`, the response is 410. If a slow client falls behind the history,
+    its stream ends with the event `history-lost`."""
     options = Options(durability="process", history_entries=3)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d, serving(d) as (port, _):
         for number in range(10):
@@ -78,13 +81,13 @@ def test_what_is_no_longer_known_is_said(tmp_path: Path) -> None:
         assert status == 410 and json.loads(body)["type"] == "urn:replidict:history-lost"
         with EventSource(port) as source:
             assert next(source._lines)  # the stream has begun
-            d.update(dict.fromkeys("abcd", 0))  # more than fits
+            d.update(dict.fromkeys("abcd", 0))  # more than the history holds
             assert source.event() == ("history-lost", {"oldest": 11, "current": 11})
             assert source.event() is None
 
 
 def test_arguments(opened: tuple[Dict, int]) -> None:
-    """What makes no sense is refused, and HEAD tells what GET would be."""
+    """Invalid parameters are refused, and HEAD returns the status of GET."""
     _, port = opened
     for query in ("?after=x", "?after=-1", "?after=", "?key=a", "?prefix=a&prefix=b"):
         status, body = request(port, "GET", f"/watch{query}")
@@ -93,10 +96,19 @@ def test_arguments(opened: tuple[Dict, int]) -> None:
     assert request(port, "HEAD", "/watch") == (200, b"")
 
 
+def test_waiting_reads_no_value(tmp_path: Path) -> None:
+    """A value under the empty key that can't be decoded does not affect requests that don't read it."""
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS, codec=Unreadable()) as d, serving(d) as (port, _):
+        d[""] = "x"
+        assert request(port, "GET", "/kv?max_staleness=60") == (200, b'{"keys": [""], "next": null}\n')
+        with EventSource(port) as source:
+            assert source.status == 200
+
+
 @pytest.mark.parametrize("path", ["/watch", "/live"])
 def test_so_many_streams_and_no_more(path: str, opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients that all connect at one moment, as when their node comes back, are let in up to the maximum. There is
-    room again once they are gone."""
+    """If many clients connect at once, as after a restart, only the maximum number is accepted. Once they have
+    disconnected, there is room again."""
     _, port = opened
     monkeypatch.setattr(streams, "MAX_WATCHES", 2)
     monkeypatch.setattr(streams, "MAX_LOOKING", 2)
@@ -114,15 +126,14 @@ def test_so_many_streams_and_no_more(path: str, opened: tuple[Dict, int], monkey
 def test_who_takes_nothing_is_let_go_of_and_who_takes_stays(
     opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stream that a client does not read is cut in bounded time, and only one change is held for it; one that is read
-    goes on, however old it is."""
+    """A stream that its client does not read is closed after a while. One that is read stays open."""
     d, port = opened
     monkeypatch.setattr(server, "TAKING_SECONDS", 1.5)
     monkeypatch.setattr(server, "CHECK_SECONDS", 0.1)
     with EventSource(port, "?prefix=k") as reader, EventSource(port, "?prefix=k") as idle:
         assert next(reader._lines) and next(idle._lines)
         number = 0
-        while d.status().watchers == 2:  # until the idle one is cut
+        while d.status().watchers == 2:  # until the idle client is disconnected
             number += 1
             d["k"] = f"{number}" + "x" * 300_000
             assert reader.message()["events"][0]["value"].startswith(f"{number}x")
@@ -132,7 +143,7 @@ def test_who_takes_nothing_is_let_go_of_and_who_takes_stays(
 
 
 def test_streams_end_when_the_server_is_to_end(tmp_path: Path) -> None:
-    """A server that is told to stop ends its streams in order and at once, and so does one whose dict is closed."""
+    """Streams end at once when the server is stopped, and when its dict is closed."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d:
         with serving(d) as (port, served), EventSource(port) as source:
             assert next(source._lines)

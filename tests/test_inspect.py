@@ -1,4 +1,4 @@
-"""`replidict inspect`: all that is on a stopped node's disk, and nothing changed there."""
+"""`replidict inspect`: shows what is on a stopped node's disk, and changes nothing there."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import pytest
 from click.testing import CliRunner, Result
 
 from replidict import Options, ReplicatedDict
-from replidict.command.disk import described
+from replidict.command.disk import _WORDS, described
 from replidict.command.main import main
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
@@ -35,7 +35,7 @@ def inspect(path: Path, *options: str) -> Result:
 
 
 def on_disk(path: Path) -> dict[str, tuple[bytes, int, int]]:
-    """Everything in a directory: bytes, time of the last change, mode."""
+    """Return the content, modification time and mode of everything in a directory."""
     found = {}
     for each in path.rglob("*"):
         status = each.stat()
@@ -45,7 +45,7 @@ def on_disk(path: Path) -> dict[str, tuple[bytes, int, int]]:
 
 @pytest.fixture
 def killed(tmp_path: Path) -> Iterator[Path]:
-    """The directory of a node that was killed in the third term, with entries that it does not know to be committed."""
+    """The directory of a node that was killed in term 3, when it did not know yet which entries are committed."""
     one = Rig(tmp_path / "n", founders=FOUNDERS)
     one.store.set_vote(2, FOUNDERS[1])
     one.perform(put("hello", "distributed"), put("k", 1), term=2)
@@ -57,7 +57,7 @@ def killed(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.parametrize("how", ["killed", "closed", "closed, read-only"])
 def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
-    """Whether there is a write-ahead log beside the file or not, not a byte, name or time changes in the directory."""
+    """Not a byte, name or time in the directory changes, with or without a write-ahead log."""
     path = killed
     (path / "lock").touch()
     if how != "killed":
@@ -77,8 +77,8 @@ def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
 
 
 def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file is read where it is. Only where SQLite may make nothing beside it, a copy is read, and if that has no
-    room, the error says how to give it some."""
+    """The file is read in place. It is copied only if SQLite can't create files beside it. If there is no room for the
+    copy, the error says what to do."""
     full = OSError(errno.ENOSPC, "No space left on device")
     monkeypatch.setattr("shutil.copyfile", lambda *_: (_ for _ in ()).throw(full))
     assert inspect(killed).exit_code == 0
@@ -90,7 +90,7 @@ def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_it_tells_what_is_there(killed: Path) -> None:
-    """Identity, term, vote, members, indices, sizes and entries are those of the node, in JSON and for people."""
+    """Identity, term, vote, members, indices, sizes and entries are those of the node, as JSON and as text."""
     done = json.loads(inspect(killed, "--json", "-n", "2").output)
     assert done.pop("node_id") and done.pop("cluster_id") and done.pop("written") > 0 and len(done.pop("digest")) == 32
     assert done == {
@@ -112,7 +112,7 @@ def test_it_tells_what_is_there(killed: Path) -> None:
 
 
 def test_a_changed_membership_is_told(tmp_path: Path) -> None:
-    """The members are those of the last configuration in the log, committed or not: it is the one in force."""
+    """The members are those of the last configuration in the log, which is in force even before it is committed."""
     one = Rig(tmp_path / "n", founders=FOUNDERS)
     one.store.set_vote(1, None)
     one.log.append([Entry(1, 1, cmd.encode(cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"])))])
@@ -123,13 +123,14 @@ def test_a_changed_membership_is_told(tmp_path: Path) -> None:
 
 
 def test_more_entries_than_there_are(killed: Path) -> None:
-    """More entries asked for than SQLite can count to: all are shown, or the number is refused, without a traceback."""
+    """If there are fewer entries than requested, all are shown. A number too large for SQLite is refused without a
+    traceback."""
     assert inspect(killed, "-n", "1000000").exit_code == 0
     assert inspect(killed, "-n", "9" * 23).exit_code == 2
 
 
 def test_a_removed_node_is_told(tmp_path: Path) -> None:
-    """The disk of a node that was removed: shown, and exit status 8, as when it is started."""
+    """The disk of a removed node can be inspected. The exit status is 8, as when the node is started."""
     with cluster(tmp_path, 2) as nodes:
         removed = str(nodes[1].status().address)
         nodes[0].remove_peer(removed)
@@ -142,7 +143,7 @@ def test_a_removed_node_is_told(tmp_path: Path) -> None:
 
 
 def test_a_node_that_runs_is_refused(tmp_path: Path) -> None:
-    """Where a node runs, inspecting is refused; where one is inspected, no node starts."""
+    """The directory of a running node is refused. It can be inspected once the node is closed."""
     with ReplicatedDict[str, int](tmp_path / "d") as d:
         d["k"] = 1
         done = inspect(tmp_path / "d")
@@ -151,7 +152,7 @@ def test_a_node_that_runs_is_refused(tmp_path: Path) -> None:
 
 
 def test_what_is_no_node(tmp_path: Path) -> None:
-    """No directory, and one without a node: said so, and nothing is made there."""
+    """A missing directory, or one without a node, is reported, and nothing is created there."""
     (tmp_path / "empty").mkdir()
     for name, message in (("missing", "no such directory"), ("empty", "contains no node")):
         done = inspect(tmp_path / name)
@@ -160,7 +161,7 @@ def test_what_is_no_node(tmp_path: Path) -> None:
 
 
 def test_a_backup_is_told_as_one(tmp_path: Path) -> None:
-    """`inspect` of a backup checks it, and says what it holds and what it is for; of another file, that it is none."""
+    """A backup is checked, and the output says what it contains and how to restore it. Other files are refused."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d.update(a=1, b=2)
         d.backup(tmp_path / "b")
@@ -174,7 +175,8 @@ def test_a_backup_is_told_as_one(tmp_path: Path) -> None:
 
 
 def test_damage_is_told_beside_what_can_be_read(killed: Path) -> None:
-    """A file that a node would refuse: exit status 5, what is wrong, and all the same what can be read of it."""
+    """If a node would refuse the file, the exit status is 5, and the output says what is damaged and shows what is
+    readable."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
         db.execute("UPDATE log SET command = x'00' WHERE idx = 2")
     done, damage = inspect(killed), "checksum of log entry 2"
@@ -185,7 +187,7 @@ def test_damage_is_told_beside_what_can_be_read(killed: Path) -> None:
 
 @pytest.mark.parametrize("name", [FILE_NAME, WAL])
 def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> None:
-    """Whatever bit is flipped, it says "ok" only of what a node opens, and never ends with a traceback."""
+    """Whichever bit is flipped, `inspect` reports "ok" only if a node can open the file. There is never a traceback."""
     rng, size = random.Random(name), len(written((killed / name).read_bytes())) if name == WAL else 32768
     for _ in range(60):
         copy = Path(shutil.copytree(killed, tmp_path / "copy", dirs_exist_ok=True))
@@ -197,7 +199,8 @@ def test_it_agrees_with_the_node(killed: Path, tmp_path: Path, name: str) -> Non
 
 
 def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
-    """A newer release that was killed when it had just raised the format's number: refused, as a node refuses it."""
+    """A newer release raised the format's number and was killed, so the number is only in the write-ahead log. The file
+    is refused, as a node would refuse it."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
         db.execute("PRAGMA user_version = 99")
         raised = image(killed, killed.parent / "raised")
@@ -239,12 +242,12 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
     ],
 )
 def test_entries_are_told_in_words(operation: cmd.Operation, words: str) -> None:
-    """What an entry does is told briefly, whatever values it has."""
+    """An operation is described briefly, whatever its values are."""
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [operation]))) == words
 
 
 def test_other_entries_are_told_in_words() -> None:
-    """So are those that are no writes."""
+    """Entries that are not writes are described, too."""
     told: list[tuple[Any, str]] = [
         (cmd.NoOp(), "a leader begins its term"),
         (cmd.OpenSession(b"nonce"), "a session begins"),
@@ -255,11 +258,15 @@ def test_other_entries_are_told_in_words() -> None:
     ]
     assert [described(cmd.encode(command)) for command, _ in told] == [words for _, words in told]
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
+    composed = {cmd.Update, cmd.Transact, cmd.Expiring, cmd.Fenced}
+    assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
 
 
 def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **arguments: Any) -> Path:
-    """The directory of a node that was killed, and a frame of whose write-ahead log did not reach the disk, though
-    those of later commits did: without a sync after each of them a loss of power does that."""
+    """Return the directory of a killed node whose write-ahead log has a damaged frame in the middle.
+
+    A power failure can cause this if commits are not synced: later frames reach the disk, and an earlier one
+    doesn't."""
     with ReplicatedDict[str, int](path, options=Options(durability=durability), **arguments) as d:
         for number in range(40):
             d[f"key {number}"] = number
@@ -271,8 +278,8 @@ def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **ar
 
 @pytest.mark.parametrize("opened", ["process", "fsync"])
 def test_what_ran_without_syncs_is_judged_so(tmp_path: Path, opened: Literal["fsync", "process"]) -> None:
-    """Of a node with durability="process" it says what an opening would: the log is good up to where it is torn. The
-    node opens, with either durability, and has what came before."""
+    """After a run with durability="process", a damaged frame only ends the log, for `inspect` as for a node. The node
+    opens with either durability, and has what was written before the frame."""
     torn = torn_in_the_middle(tmp_path / "n", "process")
     done = json.loads(inspect(torn, "--json").output)
     assert done["damage"] is None and 5 < done["last_index"] < 41
@@ -283,7 +290,7 @@ def test_what_ran_without_syncs_is_judged_so(tmp_path: Path, opened: Literal["fs
 
 @pytest.mark.parametrize("later", ["fsync", "process"])
 def test_what_ran_with_syncs_is_judged_so(tmp_path: Path, later: Literal["fsync", "process"]) -> None:
-    """How a node ran last counts, not how it ran before: what was synced and can't be read is damage."""
+    """Only the durability of the last run counts: if it was "fsync", a damaged frame is reported as damage."""
     with ReplicatedDict[str, int](tmp_path / "n", options=Options(durability="process")) as d:
         d["k"] = 1
     with ReplicatedDict[str, int](tmp_path / "n", options=Options(durability="fsync")) as d:

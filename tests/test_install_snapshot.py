@@ -1,5 +1,4 @@
-"""A follower by hand: what it answers and when, and the snapshots that arrive: out of order, interrupted, repeated,
-stale, damaged."""
+"""How a follower handles the pieces of a snapshot, including repeated, early, stale and damaged ones."""
 
 from __future__ import annotations
 
@@ -7,7 +6,8 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from itertools import count
+from errno import ENOSPC
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +26,7 @@ from replidict.protocol.peer_messages import (
     SnapshotReply,
 )
 from replidict.raft import install_snapshot, replication
-from replidict.storage import directory, snapshot, state_table
+from replidict.storage import directory, log, snapshot, state_table
 from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
@@ -45,7 +45,8 @@ PIECE = 5000
 
 
 class Follower:
-    """The node a:1, stepped by hand; b:1 leads. What it answers is in `sent`."""
+    """The node a:1, which runs only when the test steps it. Its leader is b:1. `sent` contains the messages that it has
+    sent."""
 
     def __init__(self, path: Path, background: Workers) -> None:
         self.sent: list[Any] = []
@@ -77,14 +78,14 @@ class Follower:
             self.engine._SyncObj__onNodeConnected(peer.node)
 
     def hear(self, message: Any) -> list[Any]:
-        """Handle a message of the leader's; the answers to it."""
+        """Handle a message from the leader, and return the answers."""
         self.sent.clear()
         self.engine.hear("b:1", message)
         self.node.step()
         return list(self.sent)
 
     def settle(self) -> Any:
-        """Step until there is an answer."""
+        """Step until the node has sent an answer, and return it."""
 
         def answered() -> bool:
             self.node.step()
@@ -94,7 +95,7 @@ class Follower:
         return self.sent[-1]
 
     def get(self, pieces: list[SnapshotPiece]) -> Any:
-        """Handle the pieces of a snapshot; the answer when it was checked."""
+        """Handle the pieces of a snapshot, and return the answer that is sent after the check."""
         for piece in pieces:
             self.hear(piece)
         return self.settle()
@@ -123,7 +124,7 @@ def follower(path: Path) -> Iterator[Follower]:
 
 
 class Source:
-    """A leader's snapshots, and the pieces they go out in."""
+    """Two snapshots of a leader, and their pieces."""
 
     def __init__(self, root: Path) -> None:
         self.made: list[snapshot.Snapshot] = []
@@ -137,7 +138,7 @@ class Source:
                 self.contents.append(content)
 
     def pieces(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotPiece]:
-        """Of one of them; or of other `data` in its place, or as if it had an entry more."""
+        """Return the pieces of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
         made = self.made[number]
         data, index = data or made.path.read_bytes(), made.index + ahead
         name = f"snapshot {number}"
@@ -152,12 +153,17 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Source:
     return Source(tmp_path_factory.mktemp("source"))
 
 
+def no_room(folder: Path, size: int) -> None:
+    raise OSError(ENOSPC, "no room")
+
+
 def replies(answers: list[Any]) -> list[SnapshotReply]:
     return [each for each in answers if isinstance(each, SnapshotReply)]
 
 
 def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> None:
-    """Each piece is answered with the offset wanted next; the last one when the snapshot is in force, durably."""
+    """Each answer contains the offset of the next piece. The last one is sent when the snapshot is installed and on
+    disk."""
     with follower(tmp_path / "f") as one:
         *first, last = source.pieces()
         for piece in first:
@@ -175,7 +181,7 @@ def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> Non
 
 
 def test_pieces_repeated_and_out_of_order(source: Source, tmp_path: Path) -> None:
-    """A piece that was had already, or comes too early, changes nothing: the offset wanted is said again."""
+    """A repeated or early piece changes nothing: the follower asks for the same offset again."""
     with follower(tmp_path / "f") as one:
         pieces = source.pieces()
         for number, piece in enumerate(pieces[:-2]):
@@ -191,7 +197,8 @@ def test_pieces_repeated_and_out_of_order(source: Source, tmp_path: Path) -> Non
 
 
 def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> None:
-    """After a restart in the middle, the leader is told to begin at 0; then another snapshot replaces the first."""
+    """After a restart in the middle, the follower asks for the snapshot from the beginning. Then another one replaces
+    it."""
     with follower(tmp_path / "f") as one:
         for piece in source.pieces()[:2]:
             one.hear(piece)
@@ -204,7 +211,8 @@ def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> 
 
 
 def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
-    """A snapshot of what is there already is answered and left alone: the state never goes back (E6)."""
+    """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
+    (E6)."""
     with follower(tmp_path / "f") as one:
         assert one.get(source.pieces(1)).installed
         index = one.engine.state.last_applied
@@ -218,7 +226,7 @@ def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path)
 
 @pytest.mark.parametrize("kind", ["flipped", "short", "foreign", "wrong index"])
 def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind: str) -> None:
-    """What arrives damaged is never installed nor acknowledged; the next, whole one is (E5)."""
+    """A damaged snapshot is neither installed nor acknowledged. An intact one that follows is installed (E5)."""
     rng = random.Random(3)
     with follower(tmp_path / "f") as one:
         one.hear(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
@@ -239,7 +247,8 @@ def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind:
 
 @pytest.mark.parametrize("when", ["written", "checked", "installed"])
 def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str) -> None:
-    """A follower that can open no file, to write, check or install a snapshot, goes on, and asks for it again later."""
+    """A follower that has no file descriptor left to write, check or install a snapshot goes on, and asks for it again
+    later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
 
     def check(path: Path) -> snapshot.Snapshot:
@@ -271,8 +280,8 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
 
 
 def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Snapshots leave a node the room that it needs to go on: a leader makes none, and a follower takes none, until
-    there is more."""
+    """Snapshots leave the free space on the disk that a node needs to go on. Until there is more, a leader creates no
+    snapshot, and a follower accepts none."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
     free = directory.RESERVE - 1
     with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as one:
@@ -288,7 +297,7 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
 
 
 def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) -> None:
-    """A piece with an old term is not taken; the answer carries the newer term (figure 13, rule 1)."""
+    """A piece with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
     with follower(tmp_path / "f") as one:
         one.hear(AppendEntries(5, 0, 0, 0, []))
         for piece in source.pieces(term=4):
@@ -298,7 +307,8 @@ def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) 
 
 
 def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> None:
-    """Entries after the snapshot are taken; a log that holds its last entry is kept (figure 13, rules 6 and 7)."""
+    """Entries after the snapshot are accepted. A log that contains the snapshot's last entry is kept (figure 13, rules
+    6 and 7)."""
     made = source.made[0]
     with follower(tmp_path / "f") as one:
         one.get(source.pieces())
@@ -315,8 +325,8 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("silent", [0.0, 3.0])
 def test_a_follower_catches_up_under_load(silent: float) -> None:
-    """One that needs a snapshot while others write gets one, and then the log that has grown meanwhile, however much
-    more that is than a leader retains; also if it is silent for long while it installs the snapshot."""
+    """A follower gets a snapshot, and then the entries that were written meanwhile, even if these are many more than
+    the leader normally retains, and even if the leader doesn't hear from the follower for a while."""
     slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_PIECES", 1)]
     small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 500)]
     patience = [(install_snapshot, "GIVE_UP_AFTER", 2)]
@@ -349,3 +359,39 @@ def test_a_follower_catches_up_under_load(silent: float) -> None:
         assert behind.snapshots.installed == 1
         assert ahead.state.last_applied - behind.state.last_applied < 20
         assert len(ahead.log) < 50
+
+
+@pytest.mark.parametrize("limited_by", ["size of the snapshot", "leader's disk"])
+def test_a_follower_without_room_does_not_fill_the_leaders_disk(
+    monkeypatch: pytest.MonkeyPatch, limited_by: str
+) -> None:
+    """While a follower's disk has no room for a snapshot, the leader's log grows to a few times the snapshot's size, or
+    until its own disk is full, but no further. The follower gets a snapshot when there is room."""
+    small = [(log, "LOG_RETAIN_BYTES", 10_000), (state_table, "GATHER_ENTRIES", 8)]
+    with limits.in_force(small), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        follower = next(machine for machine in cluster.machines.values() if machine is not leader)
+        follower.crash()
+        numbers = count()
+
+        def write_many() -> None:
+            for number in islice(numbers, 600):
+                write(leader, number, "x" * 1000, key=f"key {number % 10}")
+                cluster.loop.run_until(cluster.loop.now + 0.005)
+
+        write_many()
+        assert leader.node is not None
+        store = leader.node.engine.state.store
+        with monkeypatch.context() as patched:
+            patched.setattr(install_snapshot, "spare_reserve", no_room)
+            if limited_by == "leader's disk":
+                patched.setattr(install_snapshot, "CATCH_UP", 10**6)
+                patched.setattr(store, "has_room", lambda size=0: store.log.bytes + size < 300_000)
+            follower.start()
+            write_many()
+            assert follower.node is not None
+            assert leader.node.engine.snapshots.under_way
+            assert leader.node.engine.log.bytes < 400_000
+        cluster.loop.run_until(cluster.loop.now + 3 * install_snapshot.RETRY_PAUSE)
+        assert follower.node.engine.state.last_applied == leader.node.engine.state.last_applied

@@ -1,4 +1,4 @@
-"""Whatever is raised while something is written ends the store, and nothing acknowledged is lost (promises 1 and 8)."""
+"""An exception at any point of a write stops the store, and no acknowledged write is lost (promises 1 and 8)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.test_large_values import odd
 
 
 def in_turn(*errors: Callable[[], BaseException]) -> Callable[[], BaseException]:
-    """Each time another one of them."""
+    """Return a function that returns these errors in turn."""
     turns = cycle(errors)
     return lambda: next(turns)()
 
@@ -40,7 +40,8 @@ ERRORS: dict[str, Callable[[], BaseException]] = {
     "Ctrl-C or exit": in_turn(KeyboardInterrupt, lambda: SystemExit("bad")),
 }
 WHEN = ("before", "after", "rolled back")
-"""The statement is not done; it is, and fails all the same; or SQLite has undone the transaction, as without memory."""
+"""When the statement fails: before it is executed, after it, or after SQLite has rolled back the transaction, as it
+does if memory runs out."""
 
 
 LARGE = "x" * 300
@@ -48,7 +49,7 @@ LARGE = "x" * 300
 
 @pytest.fixture
 def base() -> Iterator[Path]:
-    """A directory in memory with the file of a new node in it, whose write-ahead logs are not made long beforehand."""
+    """A directory in memory that contains the file of a new node. Write-ahead logs are not preallocated."""
     with in_memory() as path, pytest.MonkeyPatch.context() as patch:
         patch.setattr(database, "presize", lambda *_: None)
         raised(Rig(path / "new")).close()
@@ -56,7 +57,7 @@ def base() -> Iterator[Path]:
 
 
 class Interrupted:
-    """A connection on which the statement of a chosen number raises something."""
+    """A connection on which a chosen statement raises an error."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -86,14 +87,14 @@ class Interrupted:
 
 
 def cases(kind: str, statements: int) -> Iterator[tuple[int, str]]:
-    """Every statement, in every way without memory, and with the other errors in one of them."""
+    """Yield each statement's number with a time from `WHEN`: with all of them for `MemoryError`, otherwise with one."""
     for number in range(1, statements + 1):
         yield from ((number, when) for when in (WHEN if kind == "no memory" else [WHEN[number % 3]]))
 
 
 @contextmanager
 def small_steps() -> Iterator[None]:
-    """The state table is updated between all commits, in steps of a few rows, and few values are small."""
+    """Update the state table after each commit, a few rows at a time, and treat values of 300 bytes as large ones."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(large_values, "LARGE_BYTES", len(LARGE))
         patch.setattr(state_table, "GATHER_ENTRIES", 4)
@@ -110,7 +111,7 @@ def opened(path: Path) -> tuple[Rig, Interrupted]:
 
 
 def work(rig: Rig, acknowledged: dict[str, Any]) -> None:
-    """Writes of every kind; what a return acknowledges is noted."""
+    """Make writes of every kind, and record in `acknowledged` what the calls that have returned wrote."""
     for number in range(12):
         rig.put(f"k{number % 5}", number)
         acknowledged[f"k{number % 5}"] = number
@@ -134,7 +135,7 @@ def work(rig: Rig, acknowledged: dict[str, Any]) -> None:
 
 
 def statements(path: Path) -> int:
-    """How many statements there are from the first write to the end of `close`."""
+    """Count the statements from the first write to the end of `close`."""
     with small_steps():
         rig, connection = opened(path)
         connection.arm(-1, MemoryError, "before")
@@ -144,7 +145,7 @@ def statements(path: Path) -> int:
 
 
 def after(path: Path) -> dict[Any, Any]:
-    """What a node that opens the file has, which `inspect` calls whole."""
+    """Check that `inspect` finds no damage, open the file, and return its content."""
     found = inspect(path)
     assert found.damage is None
     rig = Rig(path)
@@ -157,9 +158,9 @@ def after(path: Path) -> dict[Any, Any]:
 
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement(base: Path, kind: str) -> None:
-    """Whatever any statement of a store raises: it does nothing more, neither then nor when it is closed, and the file
-    opens again with every acknowledged write, no older value in its place (promises 1 and 8); also as it is at that
-    moment, where the process is killed."""
+    """If any statement fails, the store executes no other, not even when it is closed. The file can be opened again,
+    and contains every acknowledged write (promises 1 and 8). That is also true if the process is killed at that
+    moment."""
     total = statements(base / "whole")
     assert total > 60
     for number, when in cases(kind, total):
@@ -187,13 +188,13 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
         for left in (path, *killed):
             found = after(left)
             missing = {key: found.get(key) for key, value in acknowledged.items() if found.get(key) != value}
-            if missing:  # only what the unacknowledged command after it put in its place
+            if missing:  # then the next command was committed, although that was not acknowledged
                 assert connection.struck.startswith("COMMIT") and when == "after", (connection.struck, missing)
         shutil.rmtree(path)
 
 
 def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
-    """What the state table had taken into a transaction that failed is still among what it holds."""
+    """If updating the state table fails, the changes that were in the transaction are still held in memory."""
     path = base / "node"
     with small_steps():
         rig, connection = opened(path)
@@ -211,8 +212,8 @@ def test_a_failed_step_takes_nothing_from_what_has_gathered(base: Path) -> None:
 
 @pytest.mark.parametrize("kind", ERRORS)
 def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
-    """A snapshot that is being installed is there as a whole or not at all, with the format that it brings, whatever is
-    raised in between."""
+    """If any statement of an installation fails, the file contains either the old state or the whole snapshot, each
+    with its own format number."""
     source = raised(Rig(base / "source"), 3)
     for number in range(30):
         source.put(f"new{number}", number)
@@ -240,12 +241,12 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
 
 
 def test_a_failed_store_is_closed_without_a_write(base: Path) -> None:
-    """A node that ends in the midst of something has nothing more written, and what was acknowledged is there."""
+    """Closing a store that has failed writes nothing, and acknowledged writes are still there."""
     path = base / "node"
     rig, connection = opened(path)
     rig.put("k", 1)
     rig.append(put("k", 2))
     rig.store.fail(StorageError("the node has stopped"))
-    connection.struck = "what ended the node"  # from here on it refuses every statement
+    connection.struck = "what ended the node"  # from here on, every statement fails the test
     rig.close()
     assert after(path) == {"k": 1}

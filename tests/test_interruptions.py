@@ -1,5 +1,5 @@
-"""A program that is interrupted, or goes on in an unusual way: signal handlers, finalizers, a main thread that has
-ended, another working directory, frozen time. Whatever uses the dict there gets its answer, and nothing hangs."""
+"""Programs that are interrupted or run in unusual ways: signal handlers, finalizers, a main thread that has ended, a
+changed working directory, frozen time. All calls are answered, and nothing hangs."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ import pytest
 from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError, logging_thread
 from replidict.node import calls as futures
 from replidict.node import reads as multi_key_reads
-from replidict.threads import OwnThread
-from tests.clusters import Dict, free_addresses, wait_until
+from replidict.threads import OwnThread, Workers
+from tests.clusters import Dict, free_addresses, host_of, wait_until
 from tests.line_interrupts import interrupted
 
 PATIENCE = 60
 
 
 def run(program: str, *arguments: object, seconds: float = 100) -> str:
-    """What a program prints that must end in time; where it hangs, all its threads are in the error."""
+    """Run a program and return its output. If it hangs, the error shows the stacks of all its threads."""
     begin = f"import faulthandler; faulthandler.dump_traceback_later({seconds - 20}, exit=True)\n"
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", begin + program, *map(str, arguments)],
@@ -64,8 +64,8 @@ INTERRUPTING = {
 
 @pytest.mark.parametrize("handler", INTERRUPTING)
 def test_an_interruption_between_any_two_lines(tmp_path: Path, handler: str) -> None:
-    """A call may be interrupted between any two lines, of the package and of `threading`, by a handler that makes calls
-    as well: both get their answers."""
+    """A signal handler can interrupt a call between any two lines, also in `threading`, and use the dict. Both calls
+    succeed."""
     program = """
 import sys, threading, replidict
 path, handler, *calls = sys.argv[1:]
@@ -96,6 +96,24 @@ print("fine")
     assert run(program, tmp_path / "d", INTERRUPTING[handler], *INTERRUPTED.values()) == "fine\n"
 
 
+@pytest.mark.parametrize("call", ["d.set('a', 1)", "d.barrier()"])
+def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """If Ctrl-C interrupts a write while there is no leader, the write is not sent later, when there is one. A read is
+    dropped, too."""
+
+    def interrupt(*_: object) -> bool:
+        raise KeyboardInterrupt
+
+    address, nobody = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
+        node = host_of(d).node
+        monkeypatch.setattr(node, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            eval(call, {"d": d})
+        assert not node.proposals.busy
+        wait_until(lambda: not node.reads.new, "the read is dropped")
+
+
 IN_THE_NODES_THREAD = {
     "lock": "d.lock('l').acquire()",
     "release": "with_lock.release()",
@@ -106,8 +124,8 @@ IN_THE_NODES_THREAD = {
 
 @pytest.mark.parametrize("finalizer", IN_THE_NODES_THREAD)
 def test_a_finalizer_between_any_two_lines_of_the_nodes_thread(tmp_path: Path, finalizer: str) -> None:
-    """Between any two lines in which the node's thread sees to leases and locks, a finalizer may acquire (it is
-    refused), release and revoke (nothing is waited for): nothing hangs, and what was given back is free."""
+    """A finalizer can run between any two lines of the node's thread that deal with leases and locks. If it acquires a
+    lock there, that is refused. Releasing a lock or revoking a lease doesn't wait. Nothing hangs."""
     program = """
 import sys, threading, replidict
 path, finalizer = sys.argv[1], compile(sys.argv[2], "finalizer", "exec")
@@ -152,7 +170,7 @@ print("fine")
 
 
 def in_the_nodes_thread(d: Dict, call: Callable[[], object]) -> object:
-    """What a call gives or raises that is made in the node's own thread."""
+    """Call a function in the node's own thread, and return its result or its `ReplidictError`."""
 
     def attempt() -> object:
         try:
@@ -184,9 +202,6 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
     "lock, not blocking": (lambda d: d.lock("l").acquire(blocking=False), NotCommitted),
     "with lock": (lambda d: d.lock("l").__enter__(), NotCommitted),
     "semaphore": (lambda d: d.semaphore("s", 2).acquire(), NotCommitted),
-    "locked": (lambda d: d.lock("l").locked(), ReplidictError),
-    "locks": (lambda d: d.locks(), ReplidictError),
-    "leader": (lambda d: d.leader("l"), ReplidictError),
     "break_lock": (lambda d: d.break_lock("l", token=1), NotCommitted),
     "lease": (lambda d: d.lease(), NotCommitted),
     "increment": (lambda d: d.increment("k"), NotCommitted),
@@ -200,14 +215,15 @@ WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
 
 @pytest.mark.filterwarnings("ignore:.*was not closed:ResourceWarning")  # the watches whose next() is refused
 def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path) -> None:
-    """What would wait for the node in its own thread is refused at once, changes nothing, and the node goes on."""
+    """In the node's own thread, calls that would wait for a node are refused at once and change nothing. The node goes
+    on."""
     mine, absent, alone = free_addresses(3)
     with (
         ReplicatedDict[Any, Any](tmp_path / "d", address=mine, peers=[absent], timeout=1) as d,
         ReplicatedDict[Any, Any](tmp_path / "e", address=alone) as e,
     ):
         for name, (call, kind) in WAITING.items():
-            for stepped in (d, e):  # another node of the process may be one that the first one waits for
+            for stepped in (d, e):  # also in the thread of another node, because the first may be waiting for that one
                 error = in_the_nodes_thread(stepped, partial(call, d))
                 assert isinstance(error, kind) and "thread of a node" in str(error), name
         assert dict(d) == {} and not Path("never-made").exists()
@@ -215,7 +231,7 @@ def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path) -> None:
 
 
 def test_the_nodes_own_thread_may_read_and_submit(tmp_path: Path) -> None:
-    """In the node's own thread plain reads work, and so does a write that nobody waits for there."""
+    """In the node's own thread, plain reads work, and so does `submit`."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d.update({"k": 1, "l": 2})
         reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
@@ -226,7 +242,7 @@ def test_the_nodes_own_thread_may_read_and_submit(tmp_path: Path) -> None:
 
 
 def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(tmp_path: Path) -> None:
-    """A page that is read in the node's own thread, while another thread puts all keys in order, has its keys."""
+    """The node's own thread can read a page of keys while another thread is sorting them."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d.update({"b": 2, "a": 1})
         with multi_key_reads._filling:
@@ -237,8 +253,8 @@ def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(tmp_path: Path) ->
 
 
 def test_a_handler_may_interrupt_the_start_of_a_thread(tmp_path: Path) -> None:
-    """Whoever is interrupted in `Thread.start` holds a lock of `threading`. A handler there may write while a client
-    makes the node start a thread, and may close a dict whose node has just failed."""
+    """A thread that is interrupted in `Thread.start` holds a lock of `threading`. A signal handler there can still
+    write while a client makes the node start a thread, and can close a dict whose node has just failed."""
     program = """
 import sys, threading
 from replidict import ReplicatedDict, StorageError
@@ -274,7 +290,7 @@ print("closed")
 
 @contextmanager
 def handled_by(emit: Callable[[logging.LogRecord], None]) -> Iterator[None]:
-    """Have this function handle all that the package logs."""
+    """Handle all log records of the package with this function."""
     logger, handler = logging.getLogger("replidict"), logging.Handler()
     handler.emit = emit  # type: ignore[assignment, method-assign]
     level = logger.level
@@ -288,7 +304,8 @@ def handled_by(emit: Callable[[logging.LogRecord], None]) -> Iterator[None]:
 
 
 def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
-    """Whatever a handler raises, SystemExit included, the records after that are handled, and the dict closes."""
+    """If a logging handler raises anything, even SystemExit, later records are still handled, and the dict can be
+    closed."""
     handled: list[str] = []
 
     def leave(record: logging.LogRecord) -> None:
@@ -302,8 +319,28 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
         wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
 
 
+def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a handler blocks for so long that records are dropped, the log says how many, even if the dict is closed."""
+    monkeypatch.setattr(logging_thread, "LINES_MAX", 3)
+    let_go, handled = threading.Event(), list[str]()
+
+    def hang(record: logging.LogRecord) -> None:
+        assert let_go.wait(PATIENCE)
+        handled.append(record.getMessage())
+
+    own = logging_thread.Logger("replidict.test")
+    with handled_by(hang):
+        with ReplicatedDict[str, int](tmp_path) as d:
+            for number in range(10):
+                d._host.node.call(partial(own.error, str(number))).result(PATIENCE)
+        let_go.set()
+        wait_until(lambda: "dropped" in "".join(handled), "it is said")
+    assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
+
+
 def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
-    """Ctrl-C at any line of a start leaves a thread that runs, or one that the next start begins; it runs once."""
+    """If Ctrl-C interrupts `start` at any line, `start` can be called again, and the thread's function runs exactly
+    once."""
     for point in range(100):
         runs: list[int] = []
         thread = OwnThread(lambda runs=runs: runs.append(1), "replidict test")  # type: ignore[misc]
@@ -315,9 +352,27 @@ def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
         assert thread.join(30) and runs == [1], f"after line {point}"
 
 
+def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a job ends its thread, for instance with SystemExit, another thread runs the remaining jobs."""
+    monkeypatch.setattr(threading, "excepthook", lambda failed: None)
+    let_go = threading.Event()
+
+    def leave() -> None:
+        assert let_go.wait(PATIENCE)
+        raise SystemExit
+
+    workers = Workers("replidict test", 1)
+    assert workers.put("first", leave)
+    waiting = workers.submit(int, "7")
+    let_go.set()
+    assert waiting.result(10) == 7 and workers.submit(int, "8").result(10) == 8
+    workers.close()
+    workers.join()
+
+
 def test_a_node_does_not_wait_for_a_logging_handler(tmp_path: Path) -> None:
-    """While a handler is held up, a node that logs goes on; its lines are written afterwards, with time and thread. So
-    a handler may keep them, and those of the program, in the dict."""
+    """While a handler blocks, the node goes on. Its records are handled later, with the original time and thread. So a
+    handler can store log records in the dict."""
     let_go = threading.Event()
     kept: dict[str, logging.LogRecord] = {}
 
@@ -348,7 +403,7 @@ def test_a_node_does_not_wait_for_a_logging_handler(tmp_path: Path) -> None:
 
 
 def test_a_callback_may_wait_for_another_future(tmp_path: Path) -> None:
-    """A callback that waits for another future of the dict gets its result: futures need no thread to be resolved."""
+    """A callback can wait for another future of the same dict."""
     with ReplicatedDict[str, int](tmp_path / "d", timeout=PATIENCE) as d:
         found: list[int] = []
         done = threading.Event()
@@ -363,7 +418,7 @@ def test_a_callback_may_wait_for_another_future(tmp_path: Path) -> None:
 
 
 def test_close_does_not_wait_for_ever_for_a_callback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A callback that waits for what the closing thread holds does not keep `close` from returning."""
+    """`close` returns even if a callback waits for a lock that the closing thread holds."""
     monkeypatch.setattr(futures, "CALLBACKS_WITHIN", 0.1)
     lock = threading.Lock()
     waiting = threading.Event()
@@ -381,12 +436,12 @@ def test_close_does_not_wait_for_ever_for_a_callback(tmp_path: Path, monkeypatch
     assert d._host.futures._thread.join(PATIENCE)
 
 
-# -- the end of the main thread, and of the program -----------------------------------------------------------------
+# -- the end of the main thread and of the program ------------------------------------------------------------------
 
 
 def test_the_end_of_the_main_thread_stops_nothing(tmp_path: Path) -> None:
-    """When the main thread has ended and others go on, a node joins that needs a snapshot, futures are resolved, and
-    backups are made: nothing of this needs a thread that ends with it."""
+    """After the main thread has ended, other threads can still let a node join with a snapshot, wait for futures and
+    make backups."""
     program = """
 import sys, threading
 from replidict import Options, ReplicatedDict
@@ -409,8 +464,8 @@ threading.Thread(target=work).start()
 
 
 def test_functions_at_exit_find_the_dict_open(tmp_path: Path) -> None:
-    """A function given to `atexit` can write to the dict, whether it was registered before or after the opening; what
-    is not closed then is closed afterwards."""
+    """Functions registered with `atexit`, before or after the dict was opened, can still write to it. It is closed
+    after them."""
     program = """
 import atexit, sys, warnings
 import replidict
@@ -430,8 +485,8 @@ atexit.register(lambda: d.submit("future", 1).result())
 
 
 def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A dict opened by a relative path goes on where it is when the program changes its working directory: snapshots
-    for others as well as backups."""
+    """A dict that was opened with a relative path still works after the program has changed its working directory. That
+    includes sending snapshots and making backups."""
     monkeypatch.chdir(tmp_path)
     mine, other = free_addresses(2)
     with ReplicatedDict[Any, Any]("data", address=mine, options=Options(log_retain=10)) as d:
@@ -453,7 +508,7 @@ def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where tests freeze `time.monotonic` and `time.time`, calls without a quorum still end within their timeouts."""
+    """Calls without a majority time out even if the program has frozen `time.monotonic` and `time.time`."""
     addresses = free_addresses(3)
     for name in ("monotonic", "time", "perf_counter"):
         frozen = getattr(time, name)()

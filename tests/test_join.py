@@ -1,4 +1,4 @@
-"""The members of a cluster: how they come, go and take over. Real nodes, over their own wire."""
+"""Membership changes and leadership transfers, with real nodes that use real connections."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def address_of(node: Dict) -> str:
 
 
 def joining(root: Path, address: str, asked: Dict | str, **how: Any) -> Dict:
-    """A new node, let in by one that is asked."""
+    """Open a new node that joins the cluster of `asked`."""
     member = asked if isinstance(asked, str) else address_of(asked)
     return ReplicatedDict(root / address.rpartition(":")[2], address=address, join=member, **{"timeout": 30, **how})
 
@@ -58,7 +58,7 @@ def voters(node: Dict) -> list[str]:
 
 
 def settled(nodes: list[Dict]) -> None:
-    """All are voters, and equal."""
+    """Wait until all nodes are voters, and check that their contents are equal."""
     addresses = sorted(address_of(node) for node in nodes)
     wait_until(lambda: voters(nodes[0]) == addresses, "all of them are voters")
     wait_until(lambda: all(len(node.status().peers) == len(nodes) - 1 for node in nodes), "all know all")
@@ -67,11 +67,12 @@ def settled(nodes: list[Dict]) -> None:
     assert all(list(node.items()) == list(nodes[0].items()) for node in nodes)
 
 
-# -- coming -----------------------------------------------------------------------------------------------------------
+# -- joining ----------------------------------------------------------------------------------------------------------
 
 
 def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> None:
-    """With voter=False a node gets everything, takes writes for the leader, and stays a learner until it is added."""
+    """A node that joins with voter=False replicates everything and can write, but stays a learner until it is added as
+    a voter."""
     how = given("secret", certificates)
     (address,) = free_addresses(1)
     with cluster(tmp_path, 2, **how) as nodes, joining(tmp_path, address, nodes[1], voter=False, **how) as replica:
@@ -87,7 +88,7 @@ def test_a_replica_and_its_vote(tmp_path: Path, certificates: Certificates) -> N
 
 
 def test_room_made_beforehand(tmp_path: Path) -> None:
-    """add_peer makes room for a node that is not there yet: it counts for nothing, until it joins."""
+    """`add_peer` adds a member that is not running yet. It is not needed for a majority until it has joined."""
     (address,) = free_addresses(1)
     with cluster(tmp_path) as nodes:
         nodes[0].add_peer(address)
@@ -100,7 +101,7 @@ def test_room_made_beforehand(tmp_path: Path) -> None:
 
 
 def test_a_dict_without_a_network_has_no_others(tmp_path: Path) -> None:
-    """It says why nobody can be added, and that there is nobody to hand over to."""
+    """A dict without an address can't add members or transfer leadership, and says why."""
     with ReplicatedDict[Any, Any](tmp_path / "alone") as alone:
         with pytest.raises(ReplidictError, match="no network"):
             alone.add_peer("127.0.0.1:7000")
@@ -109,8 +110,7 @@ def test_a_dict_without_a_network_has_no_others(tmp_path: Path) -> None:
 
 
 def test_another_spelling_of_a_member(tmp_path: Path) -> None:
-    """An address that stands for a member is not added beside it: nobody becomes a second member, least of all the node
-    that is asked."""
+    """A member can't be added a second time under another spelling of its address."""
     (address,) = free_addresses(1)
     port = address.rpartition(":")[2]
     spelled = f"localhost:{port}"
@@ -118,13 +118,13 @@ def test_another_spelling_of_a_member(tmp_path: Path) -> None:
         for another in (address, f"[::1]:{port}", f"[0:0:0:0:0:0:0:1]:{port}"):
             with pytest.raises(ReplidictError, match=rf"is the member {spelled}, spelled differently"):
                 node.add_peer(another)
-        node.add_peer(spelled.upper())  # the same one: there is nothing to do
+        node.add_peer(spelled.upper())  # the same address, so there is nothing to do
         assert [member.address for member in node.members()] == [spelled]
 
 
 def test_who_is_let_in_goes_by_its_own_spelling(tmp_path: Path) -> None:
-    """A node of 0.2.0 joins under its address as that was written, and can't know itself by another name; one that the
-    cluster has by another name is told which."""
+    """A node of release 0.2.0 has to join with the spelling of its address that the cluster knows, and the error says
+    which. Newer nodes may use another one."""
     with cluster(tmp_path, 1) as nodes:
         member = address_of(nodes[0])
 
@@ -141,11 +141,11 @@ def test_who_is_let_in_goes_by_its_own_spelling(tmp_path: Path) -> None:
             join("[::1]:1", "0" * 32, "0.2.0")
 
 
-# -- coming again -----------------------------------------------------------------------------------------------------
+# -- joining again ----------------------------------------------------------------------------------------------------
 
 
 def test_join_is_for_the_first_time(tmp_path: Path) -> None:
-    """A directory that holds a node is opened as it is, whatever join= says."""
+    """A directory that contains a node is opened as it is, and join= is ignored."""
     first, second = free_addresses(2)
     with cluster(tmp_path, 1) as nodes:
         with joining(tmp_path, first, nodes[0]) as new:
@@ -157,7 +157,7 @@ def test_join_is_for_the_first_time(tmp_path: Path) -> None:
 
 
 def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
-    """A node that was founded by mistake, and is then told to join a cluster, says that it can't, and what to do."""
+    """A node that was founded by mistake can't join a cluster, and the error says what to do."""
     [address] = free_addresses(1)
     with cluster(tmp_path, 1) as nodes:
         path = tmp_path / "other" / address.rpartition(":")[2]
@@ -171,15 +171,28 @@ def test_a_node_of_another_cluster_does_not_join(tmp_path: Path) -> None:
             assert other == {"k": "v"}
 
 
+def test_a_founder_that_never_met_the_others(tmp_path: Path) -> None:
+    """A new node that was started with peers= instead of join= has founded a cluster of its own, which never gets a
+    leader. When it is started with join= later, the error says so. Founders of the running cluster may have join=."""
+    *founders, newcomer = free_addresses(4)
+    open_member(tmp_path, founders, 1).close()
+    open_member(tmp_path, [*founders, newcomer], 3).close()
+    with open_member(tmp_path, founders, 0):
+        with pytest.raises(ValueError, match=r"a different cluster than .* give this node an empty directory"):
+            ReplicatedDict(tmp_path / "n3", address=newcomer, join=founders[0])
+        with ReplicatedDict[Any, Any](tmp_path / "n1", address=founders[1], join=founders[0]) as second:
+            assert second.wait_ready(30)
+
+
 @pytest.mark.parametrize("share", [False, True])
 def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: bool) -> None:
-    """A node that was founded alone, and is then told that it has peers, says that they are in no cluster with it, and
-    each of the two ways out that it names."""
+    """A node that was founded alone can't be opened with peers= that never joined it. Both solutions that the error
+    names work."""
     own, *others = addresses = free_addresses(3)
     path = tmp_path / "alone"
     with ReplicatedDict[Any, Any](path, address=own, share=share) as first:
         first["k"] = "v"
-        if share:  # the node runs already
+        if share:  # the node is already running
             with pytest.raises(ValueError, match=f"{own} founded a cluster alone"):
                 ReplicatedDict[Any, Any](path, address=own, peers=others, share=True)
     with pytest.raises(ValueError, match=f"an empty directory.* leave out peers= .*join={own}"):
@@ -192,7 +205,7 @@ def test_a_cluster_of_one_is_not_the_one_of_its_peers(tmp_path: Path, share: boo
 
 
 def test_a_cluster_that_has_shrunk_knows_its_peers(tmp_path: Path) -> None:
-    """A node whose peer has joined it, and was removed, is opened with peers= as ever."""
+    """If a node's only peer joined it and was removed later, the node can still be opened with peers=."""
     own, other = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "first", address=own) as first:
         with joining(tmp_path, other, first) as second:
@@ -204,7 +217,7 @@ def test_a_cluster_that_has_shrunk_knows_its_peers(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_join(tmp_path: Path) -> None:
-    """A node that died after it was let in, and before it knew, is the same one when it tries again."""
+    """A node that crashed while it joined, after it had been admitted, has the same identity when it tries again."""
     (address,) = free_addresses(1)
     with cluster(tmp_path, 1) as nodes:
         directory = Directory(tmp_path / address.rpartition(":")[2])
@@ -218,7 +231,8 @@ def test_an_interrupted_join(tmp_path: Path) -> None:
 
 
 def test_who_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
-    """A node that may have been let in is not the first one of another cluster when it is started without join=."""
+    """A node that tried to join, and may have been admitted, does not found a cluster when it is started without
+    join=."""
     address, nobody = free_addresses(2)
     failed = f"not join the cluster of {nobody} within 0.1 s: no connection.* Start it again, with the same directory"
     with pytest.raises(NotCommitted, match=failed):
@@ -229,7 +243,7 @@ def test_who_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("left", [b"", b"0123", bytes(32), b"\xff" * 32])
 def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None:
-    """A node whose power went before the identity it would join with was on disk takes another one."""
+    """If power failed before the identity for joining was on disk, the node creates another one."""
     with closing(Directory(tmp_path / "n")) as directory:
         directory.joining.write_bytes(left)
         identity = directory.new_identity()
@@ -238,8 +252,8 @@ def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None
 
 @pytest.mark.parametrize("rank", [0, -1])
 def test_a_cluster_is_founded_once(tmp_path: Path, rank: int) -> None:
-    """A founder that lost its disk and is started as for the first time stops for good, also when it is removed and a
-    supervisor starts it again, and says how to come back; nobody can join what it would have founded."""
+    """A founder that has lost its disk and is started again with an empty one stops for good, and the error says how to
+    return. Nobody can join the cluster that it would have founded."""
     addresses = sorted(free_addresses(4))
     founder, newcomer = addresses.pop(rank), addresses.pop()
     with ExitStack() as stack:
@@ -265,8 +279,8 @@ def test_a_cluster_is_founded_once(tmp_path: Path, rank: int) -> None:
 
 
 def test_two_founders_without_disks_found_nothing(tmp_path: Path) -> None:
-    """Two of three founders that lost their disks, and are started as for the first time, are no majority once they
-    have met the third: they do not go on as an empty cluster beside it."""
+    """Two of three founders have lost their disks and are started again with empty ones. Once they have met the third,
+    they don't use their majority to found an empty cluster."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(tmp_path / "first", addresses, number)) for number in range(3)]
@@ -285,8 +299,8 @@ def test_two_founders_without_disks_found_nothing(tmp_path: Path) -> None:
 
 
 def test_who_was_away_stops_nobody(tmp_path: Path) -> None:
-    """A founder that lost its disk and was let in anew, and is now alone, goes on when somebody comes back who was
-    removed meanwhile, and knows only the node that was there before."""
+    """A founder that lost its disk, joined again and is now the only member is not stopped by a removed member that
+    returns and knows only the founder's previous identity."""
     founder, other, away = sorted(free_addresses(3))
     with ExitStack() as stack:
         first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
@@ -311,7 +325,7 @@ def test_who_was_away_stops_nobody(tmp_path: Path) -> None:
 
 
 def test_a_founder_does_not_join(tmp_path: Path) -> None:
-    """A node that comes under the address of a founder that was never seen, or of the leader, is not taken for it."""
+    """A new node can't join with the address of a founder that has not been started yet, or with the leader's."""
     addresses = free_addresses(3)
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in (0, 1)]
@@ -325,11 +339,11 @@ def test_a_founder_does_not_join(tmp_path: Path) -> None:
         settled(nodes)
 
 
-# -- those who are not let in -----------------------------------------------------------------------------------------
+# -- nodes that can't join --------------------------------------------------------------------------------------------
 
 
 def test_arguments_that_make_no_sense(tmp_path: Path) -> None:
-    """join= needs an address of its own, and no founders; nothing is touched before that is clear."""
+    """join= needs address= and excludes peers=. Invalid arguments are refused before anything is created."""
     one, two = free_addresses(2)
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"join": one}, "join= needs address="),
@@ -348,7 +362,7 @@ def test_arguments_that_make_no_sense(tmp_path: Path) -> None:
 
 
 def test_other_credentials(tmp_path: Path) -> None:
-    """A node with another secret, or in another mode, is told at once what must be the same."""
+    """A node with another secret, or without one, can't join, and the error says what must be the same."""
     (address,) = free_addresses(1)
     with cluster(tmp_path, 1, secret=SECRET) as nodes:
         with pytest.raises(SecurityError, match="give every node the same tls= or secret="):
@@ -359,7 +373,7 @@ def test_other_credentials(tmp_path: Path) -> None:
 
 
 def test_an_address_that_can_not_be_had(tmp_path: Path) -> None:
-    """A node whose own address is taken is not let in."""
+    """A node whose own address is in use is not admitted."""
     with cluster(tmp_path, 1) as nodes, socket.create_server(("127.0.0.1", 0)) as taken:
         with pytest.raises(ReplidictError, match="another process listens there"):
             joining(tmp_path, f"127.0.0.1:{taken.getsockname()[1]}", nodes[0])
@@ -367,7 +381,8 @@ def test_an_address_that_can_not_be_had(tmp_path: Path) -> None:
 
 
 def test_no_quorum_to_let_it_in(tmp_path: Path) -> None:
-    """Without a leader nobody is let in, in time; once there is one, the same directory goes on."""
+    """Without a leader, joining fails within its timeout. Once there is a leader, it succeeds with the same
+    directory."""
     addresses = free_addresses(4)
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in range(3)]
@@ -384,11 +399,11 @@ def test_no_quorum_to_let_it_in(tmp_path: Path) -> None:
         settled(nodes)
 
 
-# -- going ------------------------------------------------------------------------------------------------------------
+# -- leaving ----------------------------------------------------------------------------------------------------------
 
 
 def gone(node: Dict) -> None:
-    """It has stopped by itself, and says so from now on."""
+    """Check that this node stops because it was removed, and that its methods raise `RemovedError`."""
     wait_until(lambda: node.status().role == "removed", "it has heard of it")
     assert not node.status().is_leader
     with pytest.raises(RemovedError, match="was removed from its cluster"):
@@ -402,7 +417,7 @@ def gone(node: Dict) -> None:
 
 @pytest.mark.parametrize("rank", [0, 2])
 def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
-    """A node that is removed hears of it at once and stops by itself, whether it leads or not; so it stays."""
+    """A removed node stops by itself, whether it was the leader or not, and can't be opened again."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         nodes.sort(key=lambda node: (node is not leader, address_of(node)))
@@ -421,7 +436,7 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
 
 
 def lose_what_is_done(node: Dict) -> None:
-    """From now on the node hears no answer that says that a change of the members is made."""
+    """Drop the answers that tell this node that a membership change is done."""
     changes = host_of(node).node.engine.reconfiguration
     ask = changes.ask
 
@@ -433,8 +448,8 @@ def lose_what_is_done(node: Dict) -> None:
 
 @pytest.mark.parametrize(("leads", "answered"), [(True, False), (False, True)])
 def test_who_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> None:
-    """A node can ask for its own removal, the leader too: the call returns, whether it hears first that it is gone or
-    that this is done, and then the node stops."""
+    """A node can remove itself, even if it is the leader. The call returns, whether the node first learns that it was
+    removed or that the change is done. Then the node stops."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leaver = leader if leads else next(node for node in nodes if node is not leader)
@@ -450,7 +465,7 @@ def test_who_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> None
 
 @pytest.mark.parametrize("removed", [True, False])
 def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> None:
-    """A node that is removed, or closed, before it hears what became of a change, does not say that it was not made."""
+    """If a node is removed or closed while its membership change is in progress, the caller gets `OutcomeUnknown`."""
     (newcomer,) = free_addresses(1)
     with cluster(tmp_path) as nodes, ThreadPoolExecutor() as threads:
         leader = leader_of(nodes)
@@ -468,7 +483,8 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
 
 @pytest.mark.parametrize("which", [0, -1])
 def test_removed_while_it_was_down(tmp_path: Path, which: int) -> None:
-    """A node that was removed while it was down hears of it when it comes back, disturbs nobody, and stops."""
+    """A node that was removed while it was down learns of it when it is started. It stops without causing an
+    election."""
     addresses = sorted(free_addresses(3))
     with ExitStack() as stack:
         nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in range(3)]
@@ -483,11 +499,11 @@ def test_removed_while_it_was_down(tmp_path: Path, which: int) -> None:
         assert leader_of(nodes).status().term == before
 
 
-# -- who belongs and who leads ----------------------------------------------------------------------------------------
+# -- members and leader -----------------------------------------------------------------------------------------------
 
 
 def test_members_without_a_leader(tmp_path: Path) -> None:
-    """A node that is alone still tells who the members are, and that it does not know how far they are."""
+    """A node without a leader still lists the members, but not how much of the log they have."""
     with cluster(tmp_path) as nodes:
         nodes[1].close()
         nodes[2].close()
@@ -498,7 +514,7 @@ def test_members_without_a_leader(tmp_path: Path) -> None:
 
 
 def test_hand_over(tmp_path: Path) -> None:
-    """Leadership goes to the voter that is named, from whatever node that is asked for, and writes go on."""
+    """Any node can transfer leadership to any voter, and writes go on."""
     with cluster(tmp_path, timeout=120) as nodes:
         leader_of(nodes)
         wait_for_leader(nodes)

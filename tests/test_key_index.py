@@ -1,4 +1,4 @@
-"""Keys in order: the index is right whatever happens while it is filled, costs nothing before, and holds up nobody."""
+"""The index of keys in order: it is correct even if keys change while it is filled, and exists only if it is needed."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
+from replidict.node import reads
 from replidict.node.reads import keys_in_order, pairs_in_order, within_a_step
 from tests.clusters import Dict
 from tests.test_dict import QUICK
@@ -57,7 +58,7 @@ _operations = st.one_of(
 
 
 class _Halfway(dict[Any, Any]):
-    """A copy of a map during whose reading something else happens."""
+    """A copy of a map that calls a function when somebody begins to iterate."""
 
     def __init__(self, items: Mapping[Any, Item], then: Any) -> None:
         super().__init__(items)
@@ -71,8 +72,8 @@ class _Halfway(dict[Any, Any]):
 
 @given(st.lists(_operations, max_size=6), st.lists(_operations, max_size=6), st.lists(_operations, max_size=6))
 def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
-    """Whatever changes before, while and after it is filled, an index that is still the machine's has exactly the keys
-    that are there; one that was dropped meanwhile, because everything went, is not used."""
+    """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
+    An index that the machine dropped meanwhile is not checked, because nobody uses it."""
     machine = opened()
     for operation in before:
         do(machine, operation)
@@ -98,8 +99,8 @@ def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: lis
 def test_a_large_map_is_read_while_it_changes(
     before: list[Any], meanwhile: list[Any], late: list[Any], backwards: bool
 ) -> None:
-    """Of a map that is too large to be copied, too, readers see one moment: whatever changes before they begin, and
-    between any two keys."""
+    """Readers of a map that is too large to copy see its state at one moment, even if operations are applied between
+    any two keys that they read."""
     machine = opened()
     for operation in before:
         do(machine, operation)
@@ -124,7 +125,7 @@ def test_a_large_map_is_read_while_it_changes(
 
 
 def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All threads stand still while a dict is copied; so nobody who reads all of a large one has it copied."""
+    """Copying a dict blocks all threads, so a large one is never copied."""
 
     class Large(dict[Any, Any]):
         def copy(self) -> dict[Any, Any]:
@@ -139,9 +140,36 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [key for key, _ in pairs_in_order(machine, "", None, 2)[1]] == ["a", "b"]
 
 
+@pytest.mark.parametrize("read", [KeyMap.count, lambda machine: len(pairs_in_order(machine, "", None, None)[1])])
+def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
+    """While a command with several keys is being applied, counting or scanning the keys of a large dict waits until it
+    is done. Neither reads the whole dict."""
+    machine = opened()
+    for key in "abc":
+        do(machine, put(key, 1))
+    pairs_in_order(machine, "", None, 1)  # builds the index
+    machine.revision += 1
+    at_rest = machine._cover({"a": None})
+
+    def finish() -> None:
+        machine.items.pop("a", None)
+        machine.readable, machine.settled = at_rest, machine.revision
+
+    def copied(*_: object) -> Any:
+        raise AssertionError("it was copied")
+
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
+    monkeypatch.setattr(key_map, "pause", finish)
+    monkeypatch.setattr(reads, "pause", finish)
+    monkeypatch.setattr(key_map.Overlay, "copy", copied)
+    monkeypatch.setattr(KeyMap, "copy", copied)
+    assert read(machine) == 2
+
+
 @pytest.mark.parametrize(("method", "read"), [("copy", lambda machine: len(machine.copy())), ("__len__", KeyMap.count)])
 def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str, read: Any) -> None:
-    """Without the GIL, the keys of one change may be moved while a reader copies or counts them: it does so again."""
+    """Without the GIL, a reader may copy or count the keys while a command moves them one by one. It then tries
+    again."""
     machine = opened()
     machine.key_index = KeyIndex()  # with an index, keys are moved one by one
     put_in, halves = key_map._put_in, []
@@ -158,14 +186,15 @@ def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str,
         return getattr(dict, method)(items)
 
     machine.items = machine.readable = type("Shared", (dict,), {method: disturbed})()
-    machine.next_revision()  # the change has begun when the reader comes
+    machine.revision += 1  # the command begins before the reader does
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
     monkeypatch.setattr(key_map, "_put_in", moved)
     assert (read(machine), len(halves[0])) == (2, 1)
 
 
 def test_few_keys_of_many_are_removed_by_the_index() -> None:
-    """With an index, nobody waits until all keys were looked at; the changes are in order of insertion either way."""
+    """With an index, removing a prefix does not look at all keys. The changes are in order of insertion with and
+    without it."""
 
     class Large(dict[Any, Any]):
         def items(self) -> Any:
@@ -185,7 +214,7 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
 
 
 def test_a_snapshot_ends_the_index() -> None:
-    """An installed snapshot replaces every key, and a scan afterwards begins anew."""
+    """Installing a snapshot replaces all keys, so it drops the index."""
     machine = opened()
     machine.key_index = KeyIndex()
     machine.load([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2)
@@ -193,7 +222,7 @@ def test_a_snapshot_ends_the_index() -> None:
 
 
 def test_it_is_not_made_unasked(d: Dict) -> None:
-    """Writes and plain reads make no index; the first scan does, and it stays."""
+    """Writes and plain reads create no index. The first scan does, and later ones use it."""
     d.update({"a": 1, "b": 2})
     assert list(d) == ["a", "b"] and d._machine.key_index is None
     d.scan()
@@ -203,7 +232,8 @@ def test_it_is_not_made_unasked(d: Dict) -> None:
 
 
 def test_keys_of_other_types_come_last(d: Dict) -> None:
-    """Without a prefix the other keys follow, by their bytes, and pages may begin among them."""
+    """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
+    them."""
     d.update({"b": 1, 2: 1, "a": 1, (1,): 1})
     node = d._machine
     others = sorted(encode_key(key) for key in (2, (1,)))
@@ -215,27 +245,27 @@ def test_keys_of_other_types_come_last(d: Dict) -> None:
 
 
 def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
-    """Several reads are repeated when an entry begins to be applied between them; one that is being applied, and so is
-    seen or not, is not counted as surely included."""
+    """If an entry begins to be applied between two reads, both are repeated. The revision that is returned as surely
+    included does not count an entry that is still being applied."""
     machine = d._machine
     d.increment("y")
     before = machine.revision
     steps = iter([1, 0, 0, 0])
 
     def read() -> int:
-        machine.revision += next(steps)  # as an entry begins
+        machine.revision += next(steps)  # as if an entry began to be applied
         return machine.revision
 
     assert within_a_step(machine, read) == (before, before + 1)
     machine.settled = machine.revision
     assert within_a_step(machine, read) == (before + 1, before + 1)
     assert d.scan("y") == [("y", 1)]
-    machine.settled -= 1  # an entry is being applied: a page is taken from a copy, and nobody waits
+    machine.settled -= 1  # as if an entry were being applied: the page is read from a copy, without waiting
     assert pairs_in_order(machine, "y", None, None)[0] == before
 
 
 def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pairs that can't be read one by one between two changes are taken from a copy."""
+    """If changes keep disturbing a scan, it reads the pairs from a copy."""
     d.update({f"k{number}": number for number in range(50)} | {1: 1})
     texts = KeyIndex.texts
 

@@ -1,4 +1,4 @@
-"""Large values are in a node's file once, for as long as its log or its state needs them (design, section 5)."""
+"""Large values are stored once in a node's file, as long as its log or its state needs them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOISE = RNG.randbytes(1 << 20)
 
 
 def noise(length: int) -> bytes:
-    """A value that encodes to `length` bytes or a few more, and is like no other."""
+    """Return a random value whose encoding has `length` bytes or a few more."""
     start = RNG.randrange(len(NOISE) - min(length, len(NOISE) // 2))
     return (NOISE[start:] + NOISE)[:length]
 
@@ -35,7 +35,8 @@ def count(db: sqlite3.Connection, table: str) -> int:
 
 
 def odd(one: Rig) -> list[Any]:
-    """Whatever of the two tables should not be there, or is missing; in the file, and in memory beside it."""
+    """Return rows of the two tables that should not exist or are missing, and differences between the file and
+    memory."""
     if not one.store.format.has_large:
         return []
     db, first = one.connection, one.log.start.index + 1 << 16
@@ -55,16 +56,16 @@ def odd(one: Rig) -> list[Any]:
 
 
 def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
-    """What a restart finds is what there was; the log may have been compacted, and more of it be applied."""
+    """Whether a restarted node has the same state. Its log may have been compacted, and more of it may be applied."""
     *_, entries = found
     return bool(entries == expected[-1][len(expected[-1]) - len(entries) :] and found[2:6] == expected[2:6])
 
 
-# -- what is written ------------------------------------------------------------------------------------------------
+# -- writing --------------------------------------------------------------------------------------------------------
 
 
 def test_every_value_of_a_command_is_known() -> None:
-    """Whatever an operation stores is among the values of its command, in order, whatever it is wrapped in."""
+    """`values` returns everything that the operations of a command store, in order, even if they are nested."""
     writes: list[cmd.Operation] = [
         cmd.Put(b"k", b"1"), cmd.Add(b"k", b"2"), cmd.SetDefault(b"k", b"3"), cmd.CompareAndSet(b"k", b"-", b"4"),
         cmd.Replace(b"k", b"5", 1), cmd.Append("s/", b"c", None), cmd.PutJob("q/", b"d", 0, 0),
@@ -78,12 +79,12 @@ def test_every_value_of_a_command_is_known() -> None:
     ]  # fmt: skip
     without: list[cmd.Operation] = [
         cmd.Delete(b"k"),
-        cmd.Increment(b"k", b"1", b"1"),
         cmd.PopItem(),
         cmd.Take(b"k"),
         cmd.Expire(b"k", 1),
     ]
-    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *others])))
+    sums: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
+    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *sums, *others])))
     assert found == b"12345cd67890ab890"
     assert list(large_values.values(cmd.NoOp())) == []
     storing = {
@@ -92,12 +93,19 @@ def test_every_value_of_a_command_is_known() -> None:
         if {"value", "items", "operation", "writes"} & set(kind.__annotations__)
     }
     assert storing == {type(each) for each in (*writes, *others)}, "a new operation that stores something?"
+    sums += [
+        cmd.Transact([], [cmd.Delete(b"k"), cmd.Increment(b"k", b"1", b"1")]),
+        cmd.Fenced("n", 1, cmd.Increment(b"k", b"1", b"1")),
+    ]
+    without += [cmd.Transact([], [cmd.Delete(b"k")]), cmd.Fenced("n", 1, cmd.Transact([], [cmd.Delete(b"k")]))]
+    assert all(map(large_values.stores_value, (*writes, *others, *sums)))
+    assert not any(map(large_values.stores_value, without))
 
 
 @pytest.mark.parametrize("length", [LARGE - 8, LARGE, 65_530, 65_536, 1_000_000])
 def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
-    """What is longer than `LARGE_BYTES` is neither in the row of its entry nor in that of its key, and is found whole
-    in both; what is shorter is in them, and nothing is beside them."""
+    """A value that is longer than `LARGE_BYTES` is stored in a row of its own, and not in those of its entry and its
+    key. A shorter one is stored in these two."""
     value = noise(length)
     with rig(tmp_path, log_retain=100) as one:
         raised(one)
@@ -125,7 +133,8 @@ def bytes_written() -> int:
 
 
 def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
-    """Log, table, and both by way of the write-ahead log would be four bytes; it is a little more than two."""
+    """For each byte of large values, a little more than two bytes are written. Writing them to the log and to the state
+    table, each through the write-ahead log, would take four."""
     size, number = 256 * 1024, 100
     with rig(tmp_path, log_retain=20) as one:
         raised(one)
@@ -138,11 +147,11 @@ def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
         assert not odd(one)
 
 
-# -- how long it stays ----------------------------------------------------------------------------------------------
+# -- deleting -------------------------------------------------------------------------------------------------------
 
 
 def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
-    """Keys and values that hold the beginning of a long value, or all of one, change nothing."""
+    """Keys and values that contain the header of a large value, or a whole one, are stored correctly."""
     value = noise(LARGE + 10)
     encoded = encode(value)
     heads = b"\xc5" + len(encoded).to_bytes(2)
@@ -162,10 +171,10 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
 def test_whatever_happens_the_file_has_what_it_should(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    """Writes of all kinds and sizes, tails that are cut off, compaction, snapshots, crashes: after each restart all is
-    there as it was, and nothing beside it."""
+    """After writes of all kinds and sizes, truncated logs, compaction, snapshots and crashes, each restart finds the
+    same state, and the file contains no superfluous rows."""
     rng = random.Random(seed)
-    monkeypatch.setattr(database, "presize", lambda *arguments: None)  # it takes longer than the rest
+    monkeypatch.setattr(database, "presize", lambda *arguments: None)  # it would take longer than everything else
     monkeypatch.setattr(large_values, "LARGE_BYTES", 255)
     monkeypatch.setattr(state_table, "GATHER_ENTRIES", rng.choice((2, 5, 20)))
     monkeypatch.setattr(state_table, "STEP_PAGES", rng.choice((1, 16)))
@@ -226,11 +235,11 @@ def test_whatever_happens_the_file_has_what_it_should(
     assert inspect(tmp_path / "n").digest == one.machine.digest()
 
 
-# -- what is made of the file ---------------------------------------------------------------------------------------
+# -- reading the file -----------------------------------------------------------------------------------------------
 
 
 def fill(one: Rig) -> None:
-    """Keys with large values and with small ones; some were overwritten, and the last ones are in the log only."""
+    """Write large and small values. Some are overwritten, and the last ones are only in the log."""
     rng = random.Random(1)
     raised(one)
     for number in range(12):
@@ -240,8 +249,8 @@ def fill(one: Rig) -> None:
 
 
 def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What nodes send each other, and what a backup is, does not depend on how one of them stores values, and has no
-    format that other releases could not read; digests are equal, too."""
+    """Snapshots, backups and digests don't depend on how a node stores large values, so older releases can read
+    them."""
     made = []
     for limit in (LARGE, 1 << 30):
         monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
@@ -269,7 +278,7 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
 
 
 def test_inspect_shows_whole_entries(tmp_path: Path) -> None:
-    """The last entries are told as they were sent."""
+    """The last entries are shown with their large values."""
     with rig(tmp_path, log_retain=100) as one:
         fill(one)
         expected = one.everything()[-1][-5:]
@@ -298,7 +307,7 @@ DAMAGE = [
 
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
-    """A directory where the state has values that the log has no more, and the log has others."""
+    """A directory with some large values that only the state needs, and others that only the log needs."""
     path = tmp_path_factory.mktemp("filled")
     with rig(path / "n", log_retain=3) as one:
         fill(one)
@@ -315,7 +324,8 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, .
 
 
 def test_a_damaged_index_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
-    """The index tells which large values are still needed, so a node with a wrong one does not start."""
+    """A node does not start if the index of `large_state` is damaged, because it determines which values are still
+    needed."""
     path = image(filled[0], tmp_path / "copy", mark=False)
     with closing(sqlite3.connect(path / FILE_NAME)) as db:
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -328,8 +338,8 @@ def test_a_damaged_index_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path:
 
 @pytest.mark.parametrize(("statement", "reason"), DAMAGE)
 def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str) -> None:
-    """A large value that was changed, moved or lost is found when the node starts, when its disk is inspected, and by
-    the scrubber; a snapshot of it is not made."""
+    """A large value that was changed, moved or lost is detected when the node starts, by `inspect`, by the scrubber,
+    and when a snapshot is created."""
     path = image(filled[0], tmp_path / "copy", mark=False)
     with closing(sqlite3.connect(path / FILE_NAME, isolation_level=None)) as db:
         db.execute(statement)

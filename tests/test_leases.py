@@ -1,4 +1,4 @@
-"""Leases on real nodes: kept alive by the node's own thread, ended once, and known to be lost when they are."""
+"""Leases on real nodes: how the node renews them, and how they end."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
 
 
 def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """To grant one, or to take a lock, looks at no lease that has nothing to do with it."""
+    """Granting a lease or taking a lock does not look at unrelated leases."""
     d, looked_at = nodes[0], set()
     until: Any = HeldLease.__dict__["until"]
 
@@ -45,7 +45,7 @@ def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pyte
 
 
 def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
-    """However many leases there are, a renewal is one command, with a `Tick` before it; it changes no revision."""
+    """All leases are renewed by one command, with a `Tick` before it. The revision stays the same."""
     d = nodes[1]
     leases = [d.lease(60 + number) for number in range(20)]
     revision = d.revision
@@ -69,7 +69,7 @@ def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
 
 
 def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
-    """However many writes wait, a renewal is sent before them."""
+    """A renewal is sent before all writes that are waiting."""
     node, renewed = nodes[1]._host.node, list[bool]()
 
     def submit() -> None:
@@ -83,13 +83,14 @@ def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
 
 
 def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
-    """The end of a `with` block, or `revoke`, removes all keys of the lease as one change. Then `check` raises, and a
-    write with it is a `NotCommitted`, which refuses the whole of a transaction; that is not tried again."""
+    """At the end of a `with` block, or with `revoke`, all keys of the lease are removed in one change. Then `check`
+    raises, and writes with the lease are refused as `NotCommitted`. That includes whole transactions, which are not
+    tried again."""
     d, runs = nodes[0], list[int]()
     with d.lease() as lease:
         for number in range(5):
             d.set(f"leased {number}", number, lease=lease)
-        d.set("leased 0", 0)  # not any more
+        d.set("leased 0", 0)  # now the key is independent of the lease
         before = d.revision
     assert [key for key in d if str(key).startswith("leased")] == ["leased 0"]
     assert d.revision == before + 1
@@ -108,11 +109,11 @@ def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
             call()
         assert isinstance(caught.value, NotCommitted)
     assert "late" not in d and runs == [1]
-    lease.revoke()  # again: no harm
+    lease.revoke()  # revoking it again does nothing
 
 
 def test_closing_the_dict_gives_leases_back(tmp_path: Path) -> None:
-    """`close` ends the leases of this process at once, whatever their ttl; who holds one sees it as lost."""
+    """`close` ends the leases of this process at once, whatever their ttl is. Their holders see them as lost."""
     with cluster(tmp_path, 3) as (one, two, _):
         lease = one.lease(600)
         one.set("service", 1, lease=lease)
@@ -128,8 +129,8 @@ def test_closing_the_dict_gives_leases_back(tmp_path: Path) -> None:
 
 
 def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
-    """`close` ends the leases also if this node was forgotten, as one that lagged far behind, and the first command for
-    that fails."""
+    """`close` ends the leases even if the first command for that fails, because the cluster has closed this node's
+    session."""
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         d.set("service", 1, lease=d.lease(600))
         proposals = d._host.node.proposals
@@ -146,7 +147,7 @@ def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
 
 
 def test_after_a_fork_leases_are_the_parents(tmp_path: Path) -> None:
-    """A child of `fork` has no lease and no lock: `check` raises there, and the parent keeps both."""
+    """A forked child holds none of its parent's leases and locks: `check` raises there, and the parent keeps them."""
     with ReplicatedDict[str, int](tmp_path / "n") as d, d.lease() as lease, d.lock("x") as held:
 
         def look() -> object:

@@ -1,4 +1,4 @@
-"""How a dict ends: closed, forgotten, forked, without a majority, on a full disk; and that nothing ever hangs."""
+"""How a dict ends: closed, garbage-collected, forked, without a majority or with a failing disk. Nothing ever hangs."""
 
 from __future__ import annotations
 
@@ -37,9 +37,11 @@ from replidict import (
 )
 from replidict.machine.key_map import Overlay
 from replidict.machine.outcomes import Item
+from replidict.node.calls import is_current
 from replidict.protocol.peer_messages import SnapshotPiece
 from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
+from replidict.storage.store import Store
 from replidict.transport import dialing
 from tests.clusters import (
     Dict,
@@ -55,8 +57,8 @@ from tests.conftest import open_descriptors
 from tests.test_dict import in_threads
 
 OVERRUN = 0.5
-"""Seconds by which a call may outlive its timeout here, where other processes take the processor away for long;
-how little it is on a quiet machine is for the benchmarks to say."""
+"""How long a call may take beyond its timeout here, in seconds. Other processes may be using the processor. The
+benchmarks measure how little it is on an idle machine."""
 
 
 @pytest.fixture
@@ -135,10 +137,10 @@ EVERYTHING = READS | WRITES | OTHERS
 
 
 def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
-    """What kind of exception it raises; None if it returns."""
+    """Return the type of the exception that the call raises, or None."""
     try:
         call()
-    except Exception as error:  # noqa: BLE001 -- it is the answer
+    except Exception as error:  # noqa: BLE001 -- that type is the result
         return type(error)
     return None
 
@@ -147,8 +149,8 @@ def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
 
 
 def test_after_close_everything_is_a_closed_error(d: Dict) -> None:
-    """After close() every operation raises `ClosedError`, which is a `ValueError` as it is for files. Each call has an
-    error of its own: no traceback grows with the calls before."""
+    """After `close`, every operation raises `ClosedError`, which is a `ValueError`, as for files. Each call raises a
+    new exception object, so tracebacks don't grow."""
 
     def raised(call: Callable[[Dict], object]) -> ClosedError:
         with pytest.raises(ClosedError) as info:
@@ -168,7 +170,7 @@ def test_after_close_everything_is_a_closed_error(d: Dict) -> None:
 
 
 def test_status_after_close(d: Dict) -> None:
-    """status() and repr() answer on a closed dict, too, and say that it is."""
+    """`status` and `repr` still work on a closed dict, and say that it is closed."""
     assert "2 keys" in repr(d)
     before = d.status()
     assert (before.role, before.is_leader, before.keys) == ("leader", True, 2)
@@ -180,7 +182,7 @@ def test_status_after_close(d: Dict) -> None:
 
 
 def test_close_from_many_threads(tmp_path: Path) -> None:
-    """Any number of threads may close at once; each returns when it is done: the directory is free then."""
+    """Several threads can call `close` at once. Each call returns when the directory is free."""
     for _ in range(5):
         d = ReplicatedDict[Any, Any](tmp_path / "d")
 
@@ -193,7 +195,7 @@ def test_close_from_many_threads(tmp_path: Path) -> None:
 
 
 def test_close_inside_a_with_block_that_raises(tmp_path: Path) -> None:
-    """A `with` block that raises closes the dict, and what was written before is there."""
+    """If a `with` block raises, the dict is closed, and earlier writes are kept."""
     with pytest.raises(ZeroDivisionError), ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["a"] = 1
         raise ZeroDivisionError
@@ -202,7 +204,8 @@ def test_close_inside_a_with_block_that_raises(tmp_path: Path) -> None:
 
 
 def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread that is about to wake the node is not overtaken by a close: the number may be another file's by then."""
+    """`close` does not close the pipe while another thread is about to write to it: the descriptor's number could
+    belong to another file by then."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     closing = threading.Thread(target=d.close)
     real_write = os.write
@@ -211,7 +214,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
     def write(descriptor: int, data: bytes) -> int:
         if threading.current_thread() is threading.main_thread() and not seen:
             closing.start()
-            closing.join(0.1)  # if it closes the pipe, it does so now
+            closing.join(0.1)  # if `close` doesn't wait for this thread, it closes the pipe now
             try:
                 os.fstat(descriptor)
                 seen.append(True)
@@ -229,12 +232,13 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
         closing.join(30)
     assert seen == [True]
     waker.sleeping = True
-    waker.wake()  # afterwards it is no error, and nothing is written
+    waker.wake()  # after `close`, this writes nothing and raises nothing
 
 
 @pytest.mark.parametrize("left", [0, 1], ids=["none", "one"])
 def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int) -> None:
-    """Where the system has no thread left, opening fails at once and leaves nothing: it can be tried again."""
+    """If the system can't start another thread, opening a dict fails at once and leaves nothing behind. It can be tried
+    again."""
     (address,) = free_addresses(1)
     real_start = threading.Thread.start
     started: list[str] = []
@@ -255,7 +259,7 @@ def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, le
 
 
 def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where the system has no thread left, a peer's name can't be looked up; the node goes on, and tries again."""
+    """If the system can't start a thread to look up a peer's name, the node goes on and tries again."""
     (address,) = free_addresses(1)
     tried: list[object] = []
 
@@ -274,7 +278,7 @@ def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert d.status().role != "stopped"
 
 
-# -- forgotten ------------------------------------------------------------------------------------------------------
+# -- not closed by the program --------------------------------------------------------------------------------------
 
 
 def held(d: Dict) -> Held:
@@ -293,13 +297,13 @@ IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
     "lease": (lambda d: d.lease(), lambda lease: lease.check() is None),
     "lock for coroutines": (lambda d: d.aio.lock("x"), lambda lock: asyncio.run(lock.acquire())),
 }
-"""What a program gets from a dict, and what works only while that is open."""
+"""Objects that a program gets from a dict, each with a call that works only while the dict is open."""
 
 
 @pytest.mark.parametrize("name", IN_USE)
 def test_what_is_in_use_keeps_its_dict_open(tmp_path: Path, name: str) -> None:
-    """A dict that was never closed stays open as long as anything refers to it, if only a watch, a lock or a lease.
-    Then it warns with `ResourceWarning`, naming its directory, and lets go of everything."""
+    """A dict that the program doesn't close stays open while anything refers to it, even if that is only a watch, a
+    lock or a lease. Then it is closed, with a `ResourceWarning` that names its directory."""
     get, works = IN_USE[name]
     used = [get(ReplicatedDict[Any, Any](tmp_path / "d"))]
     gc.collect()
@@ -314,8 +318,7 @@ def test_what_is_in_use_keeps_its_dict_open(tmp_path: Path, name: str) -> None:
 
 
 def test_what_has_ended_keeps_no_dict_open(tmp_path: Path) -> None:
-    """A watch that is closed, a lease that is revoked, a candidate that has stopped and a lock that is released may be
-    kept, and the dict is closed all the same."""
+    """A closed watch, a revoked lease, a stopped candidate and a released lock don't keep their dict open."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     with d.lock("x") as released:
         used: list[Any] = [d.watch(), d.lease(), d.run_as_leader("y", lambda held: held.lost.wait())]
@@ -327,7 +330,7 @@ def test_what_has_ended_keeps_no_dict_open(tmp_path: Path) -> None:
 
 
 def test_a_future_and_a_candidate_keep_their_dict_open(tmp_path: Path) -> None:
-    """A write under way is done, and the work of a leader runs, when nothing else refers to the dict. Then it is
+    """A pending write, and the work of a leader, are finished even if nothing else refers to the dict. Then the dict is
     closed, and its directory can be opened again at once."""
     led = threading.Event()
     with warnings.catch_warnings():
@@ -343,10 +346,10 @@ def test_a_future_and_a_candidate_keep_their_dict_open(tmp_path: Path) -> None:
 
 
 def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A forgotten dict in a cycle may be collected in its own thread; it ends in order there, and no thread hangs."""
+    """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     d["a"] = 1
-    node, thread = host_of(d).node, host_of(d)._ticker._thread
+    node, thread = host_of(d).node, host_of(d)._ticker
     cycle: list[Any] = [d]
     cycle.append(cycle)
     gc.disable()
@@ -376,7 +379,7 @@ print("written", flush=True)
 
 
 def run(script: str, *arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    """Run a script; it must end by itself."""
+    """Run a script, which must end within a minute."""
     return subprocess.run(
         [sys.executable, *options.pop("flags", []), "-c", script, *arguments],
         capture_output=True, text=True, timeout=60, check=False, **options,
@@ -385,7 +388,8 @@ def run(script: str, *arguments: str, **options: Any) -> subprocess.CompletedPro
 
 @pytest.mark.parametrize("addresses", [0, 3])
 def test_interpreter_exits_when_forgotten(tmp_path: Path, addresses: int) -> None:
-    """The interpreter exits though close() was forgotten, with a warning, also with peers that are not there."""
+    """If the program does not call `close`, the interpreter still exits, with a warning. That is also true if no peer
+    is running."""
     ended = run(_FORGET, str(tmp_path / "d"), *free_addresses(addresses), flags=["-W", "always"])
     assert (ended.returncode, ended.stdout) == (0, "written\n")
     assert "ResourceWarning" in ended.stderr and "not closed" in ended.stderr
@@ -393,7 +397,8 @@ def test_interpreter_exits_when_forgotten(tmp_path: Path, addresses: int) -> Non
 
 
 def test_forgotten_with_warnings_as_errors(tmp_path: Path) -> None:
-    """With warnings as errors a forgotten dict is closed all the same: its directory can be opened again."""
+    """If warnings are errors, a dict that the program forgot to close is closed anyway, and its directory can be opened
+    again."""
     script = """
 import gc, sys
 from replidict import ReplicatedDict
@@ -412,7 +417,8 @@ print("opened again", flush=True)
 @pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
 @pytest.mark.parametrize("share", [False, True])
 def test_daemon_threads_that_wait_end_without_a_word(tmp_path: Path, end: str, share: bool) -> None:
-    """At the end of the program, whatever a daemon thread waits for in a dict; errors of its own are still shown."""
+    """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
+    shown."""
     script = f"""
 import atexit, sys, threading, time
 threads = []
@@ -464,7 +470,8 @@ print("fine")
 
 
 def test_gevent_patched_late(tmp_path: Path) -> None:
-    """Who patches after importing is told to patch first; what was open before goes on."""
+    """If gevent patches the standard library after replidict was imported, open dicts still work. Opening another one
+    fails, and the error says to patch first."""
     script = """
 import sys
 from replidict import ReplicatedDict, ReplidictError
@@ -486,22 +493,22 @@ for share in (False, True):
 
 
 def in_child(work: Callable[[], object]) -> str:
-    """What something gives, or raises, in a forked child."""
+    """Call a function in a forked child, and return the `repr` of its result or its exception."""
     result, told = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
-            signal.alarm(20)  # whatever hangs, ends
+            signal.alarm(20)  # kills the child if it hangs
             try:
                 said = repr(work())
-            except BaseException as error:  # noqa: BLE001 -- told to the parent
+            except BaseException as error:  # noqa: BLE001 -- reported to the parent
                 said = f"raised {error!r}"
             os.write(told, said.encode())
         finally:
             os._exit(0)
     os.close(told)
     with os.fdopen(result) as pipe:
-        if not select.select([pipe], [], [], 60)[0]:  # it hangs before it could set its alarm
+        if not select.select([pipe], [], [], 60)[0]:  # the child hangs, and has not even set its alarm
             os.kill(pid, signal.SIGKILL)
         said = pipe.read()
     assert os.waitpid(pid, 0)[1] == 0
@@ -509,8 +516,8 @@ def in_child(work: Callable[[], object]) -> str:
 
 
 def test_fork_child_gets_closed_error(d: Dict) -> None:
-    """In a forked child everything raises `ClosedError`, close() does nothing, and status() and repr() answer: also if
-    an update was being applied, of which there is nothing to read."""
+    """In a forked child, every operation raises `ClosedError`, `close` does nothing, and `status` and `repr` work. That
+    is also true if the parent was applying an update when it forked."""
 
     def work() -> object:
         kinds = {raised_by(lambda call=call: call(d)) for call in EVERYTHING.values()}  # type: ignore[misc]
@@ -526,7 +533,8 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
 
 
 def test_a_future_of_the_parent(tmp_path: Path) -> None:
-    """A forked child never learns whether a write of its parent was applied, and says so at once."""
+    """A forked child can't learn whether a write of its parent was applied, so the future raises `OutcomeUnknown` at
+    once."""
     address, nobody = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
         future = d.submit("a", 1)
@@ -534,7 +542,8 @@ def test_a_future_of_the_parent(tmp_path: Path) -> None:
 
 
 def test_fork_and_ordinary_exit(tmp_path: Path) -> None:
-    """A child that ends as programs do, with all that runs at exit, disturbs neither parent nor file."""
+    """A child that exits normally, and so runs everything that is registered for exit, disturbs neither its parent nor
+    the file."""
     script = """
 import os, sys
 from replidict import ReplicatedDict
@@ -549,12 +558,12 @@ with ReplicatedDict(sys.argv[1]) as d:
 with ReplicatedDict(sys.argv[1]) as d:
     print(dict(d))
 """
-    ended = run(script, str(tmp_path / "d"), flags=["-W", "ignore::DeprecationWarning"])  # see pytestmark
+    ended = run(script, str(tmp_path / "d"), flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
 
 
 def test_fork_child_opens_its_own(d: Dict, tmp_path: Path) -> None:
-    """A child can open a dict of its own."""
+    """A child can open its own dict."""
 
     def work() -> object:
         with ReplicatedDict[Any, Any](tmp_path / "own") as own:
@@ -570,7 +579,8 @@ def sockets() -> set[str]:
 
 
 def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
-    """A fork costs no connection, no leadership and no log entry. The child keeps neither ports nor connections."""
+    """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
+    connections."""
     before = sockets()
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
@@ -588,7 +598,7 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
 
 
 def test_fork_while_others_write(d: Dict) -> None:
-    """A fork in the middle of heavy use: the parent's writers notice nothing, and the child does not hang."""
+    """If a process forks while its threads are writing, they go on writing, and the child does not hang."""
     stop = threading.Event()
     written: list[Any] = []
     both_closed = repr([ClosedError] * 2)
@@ -617,7 +627,7 @@ def test_fork_while_others_write(d: Dict) -> None:
 
 
 def _without_quorum(root: Path, **arguments: Any) -> Dict:
-    """A node whose peers are not there."""
+    """Open a node whose peers are not running."""
     return open_member(root, free_addresses(3), 0, **arguments)
 
 
@@ -628,7 +638,8 @@ def timed(call: Callable[[], object]) -> tuple[type[BaseException] | None, float
 
 
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
-    """Without a majority a write is `NotCommitted`, surely; a strong read `ReadTimeout`; all in time (promise 3)."""
+    """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
+    timeout (promise 3)."""
     with _without_quorum(tmp_path, timeout=0.15) as lone:
         for name, call in WRITES.items():
             kind, seconds = timed(partial(call, lone))
@@ -641,12 +652,12 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
         kind, seconds = timed(lambda: lone.get("a", max_staleness=0.1))
         assert kind is ReadTimeout and seconds < 0.15 + OVERRUN
         assert lone.wait_ready(0.1) is False
-        assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # its own copy answers
+        assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # from its own copy
         assert lone.status().leader is None
 
 
 def test_a_timeout_of_its_own(tmp_path: Path) -> None:
-    """`timeout=` of a call stands over that of the dict; 0 means: not at all."""
+    """The `timeout=` of a call overrides that of the dict. With 0, the call does not wait."""
     with _without_quorum(tmp_path, timeout=300) as lone:
         calls: list[Callable[..., object]] = [
             partial(lone.set, "a", 1), partial(lone.pop, "a", None), lone.clear, lone.barrier,
@@ -660,7 +671,8 @@ def test_a_timeout_of_its_own(tmp_path: Path) -> None:
 
 
 def test_timeout_zero_where_all_is_well(d: Dict) -> None:
-    """A write with no time at all may be applied or not, and says only what it knows; what it says is so."""
+    """A write with `timeout=0` may or may not be applied. If it returns, it was; if it raises `NotCommitted`, it never
+    will be."""
     for number in range(20):
         try:
             d.set(("zero", number), 1, timeout=0)
@@ -670,17 +682,16 @@ def test_timeout_zero_where_all_is_well(d: Dict) -> None:
         except OutcomeUnknown:
             expected = {True, False}
         d.barrier()
-        d["another"] = 1  # everything sent before it is applied by now
         assert (("zero", number) in d) in expected
 
 
 def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
-    """A write that was sent, and whose majority then went away, is `OutcomeUnknown`, in time, and also if its node is
-    closed: it is not surely lost (promise 3)."""
+    """If the majority is lost after a write was sent, the write raises `OutcomeUnknown`, because it may still be
+    committed. It does so within its timeout, or when its node is closed (promise 3)."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
-        wait_for_leader([leader])  # so it goes on to lead, alone
+        wait_for_leader([leader])  # from now on it leads, although it will be alone
         for node in nodes:
             if node is not leader:
                 node.close()
@@ -696,11 +707,61 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
             assert waiting.result(30) is OutcomeUnknown
 
 
+@pytest.mark.parametrize("face", ["threads", "coroutines", "cancelled", "interrupted"])
+def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
+    tmp_path: Path, face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the caller of a write has given up, a linearizable read of the same process waits until the write is applied,
+    or never will be. Here, the disk hangs after the write was sent."""
+    hangs, goes_on = threading.Event(), threading.Event()
+    commit = Store.commit
+
+    def hang(store: Store, commit_index: int = 0) -> None:
+        if store.pending:
+            hangs.set()
+            goes_on.wait(20)
+        commit(store, commit_index)
+
+    async def cancelled(d: Dict) -> None:
+        task = asyncio.ensure_future(d.aio.set("paid", 1))
+        await asyncio.to_thread(hangs.wait, 60)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    def interrupted(*_: object) -> bool:
+        hangs.wait(60)
+        raise KeyboardInterrupt
+
+    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=60) as d, ThreadPoolExecutor(1) as pool:
+        d["other"] = 1
+        monkeypatch.setattr(Store, "commit", hang)
+        if face == "cancelled":
+            asyncio.run(cancelled(d))
+        elif face == "interrupted":
+            with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+                patch.setattr(d._host.node, "wait", interrupted)
+                d["paid"] = 1
+        else:
+            with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
+                d.set("paid", 1, timeout=0.2)
+        with pytest.raises(ReadTimeout):
+            d.get("paid", linearizable=True, timeout=0.1)
+        if face == "threads":
+            found = pool.submit(d.get, "paid", linearizable=True)
+        else:
+            found = pool.submit(lambda: asyncio.run(d.aio.get("paid", linearizable=True)))
+        goes_on.set()
+        assert found.result() == 1
+        assert is_current(d._host.node), "later reads wait for nothing"
+
+
 # -- crashes and disks ----------------------------------------------------------------------------------------------
 
 
 def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose disk fails stops acknowledging and says why; the others go on without it (promise 8)."""
+    """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it (promise
+    8)."""
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
@@ -712,7 +773,7 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
 
         monkeypatch.setattr(store, "commit", fail)
         with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
-            leader["b"] = 2  # others may have it (promise 3)
+            leader["b"] = 2  # other nodes may have the entry (promise 3)
         wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
         with pytest.raises(StorageError, match=r"^the disk is gone"):
             leader["b"] = 3
@@ -723,7 +784,8 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
 
 
 def test_who_asked_is_told_of_a_node_that_stops(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Callbacks of `on_stop` hear once why a node has stopped by itself, its directory free again; so do late ones."""
+    """When a node stops by itself, each callback of `on_stop` is called once with the reason, after the directory is
+    free. Callbacks that are added later are called at once."""
     told: queue.Queue[Any] = queue.Queue()
     d = ReplicatedDict[str, int](tmp_path / "d")
     d.wait_ready(30)
@@ -755,7 +817,7 @@ def test_who_asked_is_told_of_a_node_that_stops(tmp_path: Path, caplog: pytest.L
 
 
 def test_nobody_is_told_of_a_node_that_is_closed(tmp_path: Path) -> None:
-    """Who closes the dict knows it: callbacks of `on_stop` are not called, now or later."""
+    """`on_stop` callbacks are not called if the program closes the dict itself."""
     told: list[ReplidictError] = []
     d = ReplicatedDict[str, int](tmp_path)
     d.on_stop(told.append)
@@ -765,7 +827,8 @@ def test_nobody_is_told_of_a_node_that_is_closed(tmp_path: Path) -> None:
 
 
 def test_closing_ends_whatever_the_disk_refuses(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A snapshot that can't be put away, on a full disk, is logged; `close` returns, and frees the directory."""
+    """If `close` can't remove an incomplete snapshot, because the disk is full, it logs that, returns, and frees the
+    directory."""
     d: Dict = ReplicatedDict(tmp_path)
     d["key"] = "value"
     snapshots = host_of(d).node.engine.snapshots
@@ -786,7 +849,7 @@ def test_closing_ends_whatever_the_disk_refuses(tmp_path: Path, caplog: pytest.L
 
 
 def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
-    """What the disk refuses of an arriving snapshot is an error at once, and not when the file is closed."""
+    """If the disk is full, writing an incoming snapshot fails at once, not only when the file is closed."""
     (tmp_path / "full").symlink_to("/dev/full")
     incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / "full")
     with pytest.raises(OSError, match="No space left"):
@@ -795,8 +858,8 @@ def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
 
 
 def test_whoever_waits_is_told_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who waits for a missing majority hears that the node was closed before the node has let go of everything, here of
-    a lookup that hangs."""
+    """Calls that wait for a majority raise `ClosedError` as soon as `close` is called, even if `close` itself has to
+    wait, here for a name lookup that hangs."""
     hanging, asked = threading.Event(), threading.Event()
     real = socket.getaddrinfo
 

@@ -1,4 +1,4 @@
-"""The linearizability checker on histories whose verdict is known."""
+"""Tests the linearizability checker with histories whose verdict is known."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.linearizability import check, partition_by_key
 
 
 def op(client: int, call: float, ret: float | None, kind: str, *rest: Any, key: str | None = "x") -> Operation:
-    """The last of `rest` is the result, what precedes it the argument."""
+    """Create an operation. The last item of `rest` is its result, and the one before it is its argument."""
     argument = rest[0] if len(rest) == 2 else None
     return Operation(client, call, ret, kind, None if kind in SPANNING else key, argument, rest[-1] if rest else None)
 
 
 def perform(content: dict[Any, Any], kind: str, key: Any, argument: Any) -> Any:
-    """The operation on a dict: a second, independent specification."""
+    """Apply an operation to a dict, as a second, independent specification."""
     match kind:
         case "get":
             return content.get(key)
@@ -52,7 +52,7 @@ def perform(content: dict[Any, Any], kind: str, key: Any, argument: Any) -> Any:
 
 
 def replays(order: tuple[Operation, ...]) -> bool:
-    """Whether `order` respects real time and a dict gives its results."""
+    """Whether `order` respects real time, and a dict returns the same results in this order."""
     content: dict[Any, Any] = {}
     latest = float("-inf")
     for operation in order:
@@ -70,7 +70,7 @@ def replays(order: tuple[Operation, ...]) -> bool:
 
 
 def brute_force(history: list[Operation]) -> bool:
-    """Try every order of every choice of the unknown operations."""
+    """Try every order, with every subset of the operations whose outcome is unknown."""
     returned = [operation for operation in history if operation.ret is not None]
     unknown = [operation for operation in history if operation.ret is None]
     chosen = (some for size in range(len(unknown) + 1) for some in combinations(unknown, size))
@@ -80,10 +80,10 @@ def brute_force(history: list[Operation]) -> bool:
 def execution(
     rng: random.Random, count: int, clients: int, kinds: list[str], keys: str, values: int
 ) -> list[Operation]:
-    """Operations that really took effect at one point each, with random intervals around the points.
+    """Return operations that were applied to a dict, each at a random point of its interval.
 
-    Values are unique if `values` is 0; one outcome in a hundred is unknown, and half of those never happen.
-    """
+    With `values=0`, all values are unique. The outcome of one operation in a hundred is unknown, and half of these are
+    never applied."""
     free, moments, content = [0.0] * clients, [], dict[Any, Any]()
     for _ in range(count):
         client = min(range(clients), key=lambda number: free[number] + rng.random())
@@ -108,7 +108,7 @@ STALE = [op(1, 0, 1, "set", 1, None), op(1, 2, 3, "set", 2, None), op(2, 4, 5, "
 
 
 def test_explanation() -> None:
-    """A stale read is shown after the writes that it contradicts, in a timeline."""
+    """The explanation of a stale read shows it in a timeline, after the writes that it contradicts."""
     assert str(check(STALE)).splitlines() == [
         "not linearizable: some order explains the first 2 of 3 returns, none the first 3",
         "such an order ends with the unmarked ones and leaves {'x': 2}; ? is waiting; ! fits nowhere",
@@ -119,7 +119,7 @@ def test_explanation() -> None:
 
 
 def test_undecided() -> None:
-    """A search that runs out of time says so, and is neither a pass nor a violation."""
+    """If the search runs out of time, the verdict is "undecided", which is neither a pass nor a violation."""
     rng = random.Random(1)
     verdict = check(execution(rng, 3000, 24, ["get", "set", "add", "delete"], "x", 5), seconds=0)
     assert verdict.outcome == "undecided"
@@ -127,14 +127,15 @@ def test_undecided() -> None:
 
 
 def test_initial_content() -> None:
-    """A history may start from a dict that is not empty."""
+    """The initial content need not be empty."""
     assert check([op(1, 0, 1, "get", 7)], initial={"x": 7, "y": 1}).ok
     assert check([op(1, 0, 1, "snapshot", {"x": 7})], initial={"x": 7}).ok
     assert not check([op(1, 0, 1, "get", 7)], initial={"y": 7}).ok
 
 
 def test_refused() -> None:
-    """What the checker could not judge is refused: unknown kinds, None as a value, and spanning operations per key."""
+    """Histories that the checker can't judge are refused: unknown kinds, None as a value, and operations on all keys in
+    a check by key."""
     with pytest.raises(ValueError, match="of unknown kind"):
         op(1, 0, 1, "frobnicate", None)
     with pytest.raises(ValueError, match="before it is called"):
@@ -152,7 +153,7 @@ WHOLE = [*KEYED, "update", "clear", "snapshot", "popitem", "len"]
 @settings(max_examples=200, deadline=None)
 @given(st.integers(0, 2**32), st.sampled_from([KEYED, WHOLE]), st.integers(1, 8), st.integers(0, 4))
 def test_executions_are_accepted(seed: int, kinds: list[str], clients: int, values: int) -> None:
-    """Whatever a dict really did at one point inside each interval is accepted."""
+    """A history of operations that a dict really applied is accepted."""
     history = execution(random.Random(seed), 60, clients, kinds, "xyz", values)
     verdict = check(history)
     assert verdict.ok, verdict
@@ -163,7 +164,8 @@ def test_executions_are_accepted(seed: int, kinds: list[str], clients: int, valu
 @settings(max_examples=600, deadline=None)
 @given(st.integers(0, 2**32), st.sampled_from([KEYED, WHOLE]), st.integers(1, 4), st.integers(0, 3), st.integers(0, 3))
 def test_agrees_with_brute_force(seed: int, kinds: list[str], clients: int, values: int, unknown: int) -> None:
-    """On small histories with changed results and forgotten outcomes, the verdict is that of trying every order."""
+    """On small histories with changed results and unknown outcomes, the verdict is the same as when every order is
+    tried."""
     rng = random.Random(seed)
     history = execution(rng, 6, clients, kinds, "xy", values)
     for index in rng.sample(range(6), unknown):
@@ -175,7 +177,7 @@ def test_agrees_with_brute_force(seed: int, kinds: list[str], clients: int, valu
 
 
 def mutated(rng: random.Random, operation: Operation) -> Any:
-    """Another result for the operation, possible or not."""
+    """Return another result for the operation, which may be impossible."""
     number, items = rng.randrange(6), operation.result if operation.kind == "snapshot" else ()
     other: dict[str, Any] = {"get": rng.choice([None, number]), "pop": rng.choice([None, number]), "len": number % 3}
     other["popitem"] = rng.choice([None, ("x", number), ("y", number)])
@@ -185,7 +187,7 @@ def mutated(rng: random.Random, operation: Operation) -> Any:
 
 @pytest.mark.parametrize("clients", [8, 24])
 def test_speed(clients: int) -> None:
-    """Three thousand operations on one key, some thirty of them with unknown outcome, are accepted within seconds."""
+    """A history of 3000 operations on one key, with about 30 unknown outcomes, is accepted within seconds."""
     history = execution(random.Random(7), 3000, clients, KEYED, "x", 0)
     assert sum(operation.ret is None for operation in history) > 20
     verdict = check(history, seconds=20)

@@ -1,4 +1,4 @@
-"""CPython's own tests of `threading.Lock` and `threading.BoundedSemaphore`, against `d.lock` and `d.semaphore`."""
+"""Runs CPython's own tests of `threading.Lock` and `threading.BoundedSemaphore` with `d.lock` and `d.semaphore`."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ class _OnADict(unittest.TestCase):
 
 
 def _without(tests: Any, names: dict[str, str]) -> Any:
-    """The same tests, but for these."""
+    """Return a subclass of `tests` without these test methods."""
     assert not [name for name in names if not hasattr(tests, name) and name not in NOT_FOR_US]
     return type(tests.__name__, (tests,), dict.fromkeys(name for name in names if hasattr(tests, name)))
 
 
 class TestLock(_OnADict, _without(lock_tests.LockTests, NOT_FOR_US)):  # type: ignore[misc]
-    """CPython's tests of `Lock`. They say what they show."""
+    """CPython's tests of `Lock`."""
 
     def locktype(self) -> Lock:
         return self.opened.lock(f"lock {next(self._numbers)}")
@@ -62,7 +62,8 @@ class TestSemaphore(_OnADict, _without(lock_tests.BoundedSemaphoreTests, NOT_FOR
         return self.opened.semaphore(f"semaphore {next(self._numbers)}", value)
 
     def test_acquire_with_a_timeout(self) -> None:
-        """As `test_acquire_timeout`: permits that are free are obtained, one that is not is not, within its time."""
+        """Replaces `test_acquire_timeout`: free permits are acquired, and if there is none, `acquire` returns False in
+        time."""
         semaphore = self.semtype(2)
         with pytest.raises(ValueError, match="non-blocking"):
             semaphore.acquire(False, timeout=1.0)

@@ -1,7 +1,9 @@
-"""Locks, semaphores and leaders on real nodes: one holder, in turn, and whoever lost one hears of it (promise 12)."""
+"""Locks, semaphores and leader election on real nodes: there is one holder at a time, and it learns if it loses the
+lock (promise 12)."""
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import sys
 import threading
@@ -28,16 +30,18 @@ from replidict import (
 )
 from replidict.api.coordination import next_pause
 from replidict.api.locks import give_back
+from replidict.node import coordination
 from replidict.testing import Cluster
-from tests.clusters import Dict, cluster, wait_until
+from tests.clusters import Dict, cluster, node_of, wait_until
 from tests.line_interrupts import interrupted
+from tests.test_share_cluster import standing_still
 
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     with cluster(tmp_path_factory.mktemp("cluster")) as nodes:
         for node in nodes:
-            node.submit("thread", 0).result()  # the thread for futures is there as long as the node
+            node.submit("thread", 0).result()  # so that the thread for futures exists from the start
         yield nodes
 
 
@@ -52,7 +56,8 @@ def waiters(d: Dict, name: str) -> int:
 
 
 def test_whoever_is_interrupted_anywhere_leaves_no_lock_behind(tmp_path: Path) -> None:
-    """Ctrl-C at any line of taking and giving back a lock, whose lease is used elsewhere, too: nobody holds it."""
+    """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards.
+    The lease is still in use for another lock."""
     with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d, d.lock("another"):
 
         def work() -> None:
@@ -69,8 +74,8 @@ def test_whoever_is_interrupted_anywhere_leaves_no_lock_behind(tmp_path: Path) -
 
 
 def test_two_releases_of_one_grant(tmp_path: Path) -> None:
-    """A lock that is given back by two at one moment, or by a signal handler at any line of giving it back, is released
-    and not lost, says each of them; and so is one that was given back before."""
+    """If a lock is released twice, at the same time or one after the other, or by a signal handler at any line of the
+    first release, each release succeeds."""
     with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d:
         point, reached = 0, True
         while reached:
@@ -86,7 +91,8 @@ def test_two_releases_of_one_grant(tmp_path: Path) -> None:
 
 
 def test_first_come_first_served(nodes: list[Dict]) -> None:
-    """Waiters get the lock in the order in which they came, on whichever node; each hand-over is one command."""
+    """Waiters get the lock in the order in which they asked, whichever node they use. Each time, one command hands it
+    over."""
     order: list[int] = []
     first = nodes[0].lock("line")
     assert first.acquire()
@@ -105,11 +111,12 @@ def test_first_come_first_served(nodes: list[Dict]) -> None:
         thread.join()
     assert order == list(range(9))
     nodes[0].barrier()
-    assert nodes[0].status().applied_index - before <= 10 + 2  # ten releases; nobody asked twice
+    assert nodes[0].status().applied_index - before <= 10 + 2  # ten releases: no waiter had to ask again
 
 
 def test_a_lock_has_a_face(d: Dict) -> None:
-    """`locks` tells name, holder, info, token, since and waiters; `locked`, `held` and `repr` tell the same."""
+    """`locks` lists each lock with its name, holder, info, token, time and waiters. `locked`, `held` and `repr` agree
+    with it."""
     lock = d.lock("face", info="nightly")
     assert not lock.locked()
     assert lock.held is None
@@ -130,8 +137,8 @@ def test_a_lock_has_a_face(d: Dict) -> None:
 
 
 def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
-    """When the lock is not obtained within the dict's timeout, `with` raises `LockTimeout`, which says who has it, and
-    nothing is left in line."""
+    """If `with` can't acquire the lock within the dict's timeout, it raises `LockTimeout`, which names the holder. The
+    request is withdrawn."""
     with ReplicatedDict[str, int](tmp_path / "n", timeout=0.3) as d, d.lock("x", info="backup of the night"):
         with pytest.raises(LockTimeout, match=r"\(this process\) backup of the night\. Try again, or wait longer"):
             d.lock("x").__enter__()
@@ -140,8 +147,8 @@ def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
 
 
 def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogCaptureFixture) -> None:
-    """A node without a leader does not know who holds a lock now, so `LockTimeout` names no old holder. A release is
-    logged that is not applied yet when it returns, and is applied once there is a majority."""
+    """A node without a leader doesn't know who holds a lock now, so `LockTimeout` names nobody. If a release has not
+    been applied when `release` returns, that is logged, and it is applied once there is a majority."""
     with Cluster(3, timeout=0.5) as nodes, nodes[0].lock("x"):
         mine = nodes[2].lock("mine", ttl=600)
         assert mine.acquire(timeout=60)
@@ -156,7 +163,8 @@ def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogC
 
 
 def test_a_fence_of_another_dict_is_refused(d: Dict, tmp_path: Path) -> None:
-    """The locks of two dicts may have the same name and token."""
+    """A lock of another dict is refused as `fence=`, because it could have the same name and token as one of this
+    dict."""
     with ReplicatedDict[str, int](tmp_path / "n") as other, other.lock("x") as held:
         with pytest.raises(ValueError, match="this lock belongs to another dict"):
             d.set("a", 1, fence=held)
@@ -166,7 +174,7 @@ def test_a_fence_of_another_dict_is_refused(d: Dict, tmp_path: Path) -> None:
 
 
 def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
-    """Another object of the same name is refused, and told why; what is held stays held."""
+    """`release` on another object with the same name raises an error that says why, and the lock is still held."""
     with d.lock("x") as held, d.semaphore("s", 3) as permit:
         with pytest.raises(RuntimeError, match=r"'x' is not held by this object: .* d.locks\(\)"):
             d.lock("x").release()
@@ -180,8 +188,8 @@ def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
 
 
 def test_a_lock_whose_object_was_not_kept_is_released_and_says_so(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever calls `d.lock(...).acquire()` and keeps no object has no lock, and reads so in the log; a release says
-    nothing."""
+    """If a program calls `d.lock(...).acquire()` without keeping the object, the lock is released and a warning is
+    logged. There is no warning if the lock was released before."""
     kept = d.lock("kept")
     assert kept.acquire()
     kept.release()
@@ -193,14 +201,14 @@ def test_a_lock_whose_object_was_not_kept_is_released_and_says_so(d: Dict, caplo
 
 
 def test_ctrl_c_leaves_the_line(d: Dict) -> None:
-    """An interrupted `acquire` raises `KeyboardInterrupt`, and the request is withdrawn."""
+    """If Ctrl-C interrupts `acquire`, it raises `KeyboardInterrupt`, and the request is withdrawn."""
     main = threading.main_thread().ident
     assert main is not None
     over = threading.Event()
 
     def interrupt() -> None:
         wait_until(lambda: waiters(d, "interrupted") == 1, "it waits")
-        while not over.is_set():  # Python misses a signal that comes just before the thread waits
+        while not over.is_set():  # repeatedly, because Python misses a signal that comes just before the thread waits
             if sys.platform == "win32":
                 interrupt_main()
             else:
@@ -219,8 +227,8 @@ def test_ctrl_c_leaves_the_line(d: Dict) -> None:
 
 
 def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
-    """Each kind of write with `fence=held`, and a transaction as a whole, is applied while the lock is held, and
-    refused as `LockLost`, which is a `NotCommitted`, afterwards, whatever the holder believes."""
+    """Every write with `fence=held`, including a transaction as a whole, is applied while the lock is held. Afterwards
+    it is refused with `LockLost`, which is a `NotCommitted`, even if the holder still believes in its lock."""
     one, two = nodes[0], nodes[1]
     runs: list[object] = []
 
@@ -263,8 +271,8 @@ def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
 
 
 def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
-    """`break_lock` takes the lock from the holder with that token, and from no other: it hears of it at once, its
-    callbacks run once, in a thread that may use the dict, and the block ends with `LockLost`."""
+    """`break_lock` takes the lock from the holder with this token, and only from that one. The holder's callbacks run
+    once, in a thread that may use the dict, and its `with` block ends with `LockLost`."""
     one, two = nodes[0], nodes[1]
     told: list[int] = []
     ran = threading.Event()
@@ -283,21 +291,21 @@ def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
     assert ran.wait(60)
     assert len(told) == 1
     late = threading.Event()
-    held.on_lost(late.set)  # it is lost already
+    held.on_lost(late.set)  # called at once, because the lock is lost already
     assert late.wait(60)
     with pytest.raises(ZeroDivisionError), one.lock("broken") as held:
         two.break_lock("broken", token=held.token)
         held.lost.wait(60)
-        raise ZeroDivisionError  # an error of the body's own is not hidden
+        raise ZeroDivisionError  # an exception from the block itself is not replaced
 
 
 def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
-    """`release` of a lost lock raises `LockLost`, and then it is an ordinary lock again."""
+    """After `release` has raised `LockLost` for a lost lock, the lock can be used again."""
     lock = d.lock("again")
     with pytest.raises(LockLost), lock as held:
         assert d.break_lock("again", token=held.token)
         assert held.lost.wait(60)
-        with ThreadPoolExecutor(1) as pool:  # also by others, before it is released
+        with ThreadPoolExecutor(1) as pool:  # other threads can acquire it even before that
             assert pool.submit(lock.acquire, timeout=60).result()
             pool.submit(lock.release).result()
     with lock:
@@ -305,8 +313,8 @@ def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
 
 
 def test_a_lost_lock_is_told_without_the_cluster() -> None:
-    """Cut off from all others, the holder of a lock hears that it is lost: `lost` is set, callbacks run, `check` and
-    `release` raise."""
+    """A holder that is cut off from all other nodes learns that its lock is lost: `lost` is set, callbacks run, and
+    `check` and `release` raise."""
     told = threading.Event()
     with Cluster(3) as c, pytest.raises(LockLost), c[0].lock("cut", ttl=10) as held:
         held.on_lost(told.set)
@@ -318,8 +326,31 @@ def test_a_lost_lock_is_told_without_the_cluster() -> None:
             held.check()
 
 
+def test_a_lost_lock_is_told_while_the_node_stands_still(d: Dict) -> None:
+    """The holder learns that its lock is lost even while the node's thread is blocked by a slow disk."""
+    told = threading.Event()
+    with pytest.raises(LockLost), d.lock("still", ttl=1) as held:
+        held.on_lost(told.set)
+        with standing_still(d):
+            assert held.lost.wait(60)
+            assert told.wait(60)
+
+
+def test_holders_are_read_while_the_node_stands_still(d: Dict) -> None:
+    """Reading who holds a lock doesn't wait for the node's thread. With `d.aio`, it would block the event loop."""
+    with d.lock("still", info="me", ttl=60), ThreadPoolExecutor(1) as pool, standing_still(d):
+        for read in (
+            d.aio.lock("still").locked,
+            lambda: [each.info for each in d.aio.locks()] == ["me"],
+            lambda: (leader := d.aio.leader("still")) is not None and leader.info == "me",
+            lambda: d.aio.leader("other") is None,
+        ):
+            assert pool.submit(read).result(10)
+
+
 def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
-    """All nodes stand, one leads; when it stops, another one does; `leader` says who."""
+    """All nodes are candidates, and one of them leads. When it stops, another one takes over. `leader` returns the
+    current one."""
     running: list[int] = []
     led = []
 
@@ -348,9 +379,47 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
     wait_until(lambda: nodes[0].leader("boss") is None, "nobody leads")
 
 
+def test_work_that_goes_on_is_told_that_its_lock_is_released(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
+    threads and for coroutines."""
+    monkeypatch.setattr(d, "_timeout", 0.1)
+    told, leads = threading.Event(), threading.Event()
+    led: list[Held] = []
+
+    def work(held: Held) -> None:
+        led.append(held)
+        held.on_lost(told.set)
+        leads.set()
+        assert told.wait(60)
+
+    async def coroutine(held: Held) -> None:
+        try:
+            leads.set()
+            held.on_lost(told.set)
+            await asyncio.Event().wait()
+        finally:
+            assert await asyncio.to_thread(told.wait, 60)
+
+    async def main() -> None:
+        async with d.aio.run_as_leader("boss", coroutine) as candidate:
+            assert await asyncio.to_thread(leads.wait, 60)
+        assert candidate.error is None
+
+    candidate = d.run_as_leader("boss", work)
+    assert leads.wait(60)
+    candidate.stop()
+    wait_until(lambda: d.leader("boss") is None, "the lock is released")
+    assert candidate.error is None
+    with pytest.raises(LockLost, match="this candidate was stopped"):
+        led[0].check()
+    told.clear()
+    leads.clear()
+    asyncio.run(main())
+
+
 def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """An exception of the work is logged and kept, the leadership goes, and after a pause the work is tried again. Work
-    that returns is done."""
+    """If the work raises, the exception is logged and kept, and the leadership is given up. After a pause the work is
+    tried again. Work that returns is not repeated."""
     attempts: list[int] = []
 
     def work(held: Held) -> None:
@@ -368,8 +437,8 @@ def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.Log
 
 
 def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Work that ends with `LockLost` when its lock is taken away is taken up again at once, without the pause of work
-    that fails."""
+    """If the work ends with `LockLost` because its lock was taken away, it is tried again at once, without the pause
+    that follows a failure."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
         monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
     tokens: list[int] = []
@@ -388,7 +457,8 @@ def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkey
 
 
 def test_pauses_of_work_that_fails() -> None:
-    """Pauses double while the work goes on failing, up to half a minute, and begin anew after it has run for long."""
+    """The pause doubles while the work keeps failing, up to 30 seconds, and is short again after the work has run for a
+    long time."""
     pauses = [0.0]
     for _ in range(10):
         pauses.append(next_pause(pauses[-1], led=1.0))
@@ -397,7 +467,7 @@ def test_pauses_of_work_that_fails() -> None:
 
 
 def test_what_is_no_lock(d: Dict) -> None:
-    """A wrong argument is a `ValueError` that names it."""
+    """An invalid argument raises a `ValueError` that names it."""
     wrong: list[dict[str, Any]] = [
         {"name": ""}, {"name": 5}, {"name": "x" * 2000}, {"name": "\ud800"}, {"info": 5}, {"shared": 1}, {"ttl": -1},
     ]  # fmt: skip
@@ -413,8 +483,8 @@ def test_what_is_no_lock(d: Dict) -> None:
 
 
 def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """On a closed dict, whatever waits for a lock is told so, and nothing can be asked for. A candidate ends with
-    it, and that is no error."""
+    """When a dict is closed, calls that wait for a lock raise `ClosedError`, and so do new ones. A candidate ends
+    without an error."""
     with ReplicatedDict[str, int](tmp_path / "n") as d, ThreadPoolExecutor(1) as pool:
         candidate = d.run_as_leader("y", lambda held: held.lost.wait())
         wait_until(lambda: candidate.is_leader, "it leads")
@@ -432,8 +502,8 @@ def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFix
 
 
 def test_tokens_grow_across_restore(tmp_path: Path) -> None:
-    """A backup does not know the locks that were granted after it: the restored cluster's tokens are larger than theirs
-    all the same. What was held is held until its lease ends, and a ttl goes on with what was left of it."""
+    """A restored cluster grants larger tokens than the original one did, even after the backup. Locks in the backup are
+    held until their leases end, and keys keep their remaining ttl."""
     with ReplicatedDict[str, int](tmp_path / "n") as d, d.lock("held", ttl=900, info="before"):
         d.set("mortal", 1, ttl=900)
         d.backup(tmp_path / "backup")
@@ -446,3 +516,14 @@ def test_tokens_grow_across_restore(tmp_path: Path) -> None:
         assert [each.info for each in d.locks()] == ["before"]
         with d.lock("later") as held:
             assert held.token > last.token
+
+
+def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
+    with d.lock("x"):
+        holders = node_of(d).machine.coordination.locks.by_name["x"].holders
+        ((request, ticket),) = holders.items()
+        monkeypatch.setattr(coordination, "pause", lambda: holders.update({request: ticket}))
+        for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
+            holders.clear()
+            assert look()

@@ -1,4 +1,4 @@
-"""What becomes of a node whose process gets no more memory."""
+"""What happens when a node's process runs out of memory."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ d.close()
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc to see how much memory there is")
 @pytest.mark.parametrize("room", [24_000_000, 31_000_000, 38_000_000, 45_000_000])
 def test_no_memory_left(tmp_path: Path, room: int) -> None:
-    """A process that gets no more memory is told so, or its node stops: whatever it acknowledged is there afterwards,
-    as it was written."""
+    """If a process runs out of memory, calls fail or its node stops, but everything that was acknowledged is intact
+    afterwards."""
     done = subprocess.run(
         [sys.executable, "-c", FILL, str(tmp_path), str(room)], capture_output=True, text=True, timeout=100
     )
@@ -42,7 +42,7 @@ def test_no_memory_left(tmp_path: Path, room: int) -> None:
     count = int(done.stdout)
     with ReplicatedDict[int, bytes](tmp_path) as d:
         assert all(d[n] == bytes([n % 256]) * 2_000_000 for n in range(count))
-        assert len(d) - count in (0, 1)  # the last one may be applied without an answer
+        assert len(d) - count in (0, 1)  # the last one may have been applied without an answer
 
 
 ENCODE = """
@@ -61,6 +61,6 @@ for value in (data, [data], {"a": data}, (data,)):
 
 @pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc to see how much memory there is")
 def test_a_value_that_memory_has_no_room_for() -> None:
-    """Encoding a large value without the memory for it is a `MemoryError`, and not the end of the process."""
+    """Encoding a value that doesn't fit into memory raises `MemoryError`, and the process goes on."""
     done = subprocess.run([sys.executable, "-c", ENCODE], capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, "no memory\n" * 4), done.stderr

@@ -1,4 +1,4 @@
-"""What a member may not say, refused from the message alone."""
+"""Invalid messages are refused when they are decoded."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from replidict.protocol.peer_messages import AppendEntries, Entry
     ids=["a gap", "a gap before", "one too early", "terms that fall", "a term to come", "below the one before"],
 )
 def test_entries_that_do_not_follow_are_no_message(entries: list[tuple[int, int]]) -> None:
-    """Entries that no leader's log can hold are refused when they are read: they reach neither log nor disk."""
+    """Entries that can't be in any leader's log are refused when the message is decoded, so they reach neither log nor
+    disk."""
     held = [Entry(index, term, cmd.NO_OP) for index, term in entries]
     data = peer_messages.encode(AppendEntries(3, 7, 2, 7, []))
     fields = msgspec.msgpack.decode(data)
@@ -30,13 +31,13 @@ def test_entries_that_do_not_follow_are_no_message(entries: list[tuple[int, int]
 
 
 def test_entries_that_follow_are_a_message() -> None:
-    """What a leader sends is read as it was sent."""
+    """Entries that a leader can send are decoded unchanged."""
     said = AppendEntries(3, 7, 2, 7, [Entry(8, 2, cmd.NO_OP), Entry(9, 3, cmd.NO_OP)])
     assert peer_messages.decode(peer_messages.encode(said)) == said
 
 
 def test_only_writes_and_sessions_may_be_proposed() -> None:
-    """A member can't change the configuration, or lead, by proposing it."""
+    """Members can only propose writes and sessions, not configurations or commands that this release doesn't know."""
     assert cmd.may_be_proposed(cmd.encode(cmd.Batch(1, 1, 0, [cmd.Put(b"k", b"v")])))
     assert cmd.may_be_proposed(cmd.encode(cmd.OpenSession(b"n")))
     for command in (cmd.Configuration([], []), cmd.Configuration(["x:1"], []), cmd.NoOp()):
@@ -47,7 +48,8 @@ def test_only_writes_and_sessions_may_be_proposed() -> None:
 
 
 def refused(kind: inspect.Type) -> list[Any]:
-    """What a field of this type must refuse, since it would end or mislead a node, or cost what it likes."""
+    """Return values that a field of this type must refuse, because they could stop or mislead a node, or use any amount
+    of memory."""
     match kind:
         case inspect.IntType():
             return [-1, 2**62, 2**64 - 1]
@@ -75,7 +77,7 @@ def refused(kind: inspect.Type) -> list[Any]:
 
 
 def good(kind: inspect.Type) -> Any:
-    """Something that such a field takes."""
+    """Return a value that a field of this type accepts."""
     match kind:
         case inspect.IntType():
             return 7
@@ -101,7 +103,7 @@ def good(kind: inspect.Type) -> Any:
 
 
 def fields_refused(kind: inspect.StructType) -> list[list[Any]]:
-    """The fields of a struct, of which one holds what it must refuse."""
+    """Return lists of the struct's fields, each with one value that must be refused."""
     fine = [good(field.type) for field in kind.fields]
     names = [field.name for field in kind.fields]
     for name, value in {"voters": ["n1:1"], "offset": 0, "total_bytes": 10}.items():
@@ -110,7 +112,7 @@ def fields_refused(kind: inspect.StructType) -> list[list[Any]]:
     return [
         [*fine[:at], bad, *fine[at + 1 :]]
         for at, field in enumerate(kind.fields)
-        if field.name != "prefix"  # of a key: as long as one, and counted with what the client has under way
+        if field.name != "prefix"  # may be as long as a key, and counts towards the client's limit
         for bad in refused(field.type)
     ]
 
@@ -120,7 +122,7 @@ KINDS = [*get_args(peer_messages.Message), *get_args(client_messages.Request)]
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
-    """No message and no ask takes a number that is none, a time that never was, or a name or a list without an end."""
+    """No field of a message or request accepts an impossible number or time, or a name or list of unlimited length."""
     decode = peer_messages.decode if kind in get_args(peer_messages.Message) else client_messages.decode_request
     struct = inspect.type_info(kind)
     assert isinstance(struct, inspect.StructType)
@@ -131,7 +133,7 @@ def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
 
 
 def test_pieces_are_of_the_file() -> None:
-    """A piece of a snapshot that would reach beyond its end is refused."""
+    """A piece of a snapshot that extends beyond the end of the file is refused."""
     piece = peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 8, b"xy")
     assert peer_messages.decode(peer_messages.encode(piece)) == piece
     with pytest.raises(ValueError, match="a piece up to 11 of a file of 10 bytes"):
@@ -139,7 +141,7 @@ def test_pieces_are_of_the_file() -> None:
 
 
 def test_broken_text_is_an_unknown_command() -> None:
-    """A log entry whose text is no UTF-8 is one that this release can't read."""
+    """A log entry whose text is not valid UTF-8 can't be decoded."""
     broken = cmd.encode(cmd.Configuration(["n1:1"], [])).replace(b"n1", b"\xff\xfe")
-    with pytest.raises(cmd.UnknownCommand):
+    with pytest.raises(ValueError):
         cmd.decode(broken)

@@ -1,4 +1,4 @@
-"""Clients of a node over real sockets: programs that are no members, and what they may ask at once."""
+"""Clients of a node over real sockets: programs that are not members, and the limits on their requests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.wire_nets import MAX_FRAME, Host, Net, RawPeer, Stranger, serves, war
 
 
 class RawClient(RawPeer):
-    """A client, driven by hand, and what it is answered."""
+    """A client that the test controls. `heard` contains the answers."""
 
     def __init__(self, net: Net, stranger: Stranger, target: Host) -> None:
         self.heard: list[msg.Answer] = []
@@ -27,7 +27,7 @@ class RawClient(RawPeer):
         self.say(peer_messages.encode(msg.ListKeysRequest(number, timeout, prefix, None, 1, False)))
 
     def read(self) -> list[msg.Answer]:
-        """All answers so far."""
+        """Return all answers so far."""
         while not self.gone:
             try:
                 data = self.sock.recv(1 << 20)
@@ -45,7 +45,7 @@ class RawClient(RawPeer):
 
 
 def with_a_handler(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]:
-    """Two nodes, and what clients ask the first one."""
+    """Two nodes, and the requests that clients have sent to the first one."""
     hosts = net.mesh(2, "plain")
     asked: list[tuple[int, msg.Request]] = []
     hosts[0].wire.clients.on_request = lambda client, request: asked.append((client, request))
@@ -57,7 +57,8 @@ def answer(host: Host, client: int, said: msg.Answer, last: bool = True) -> str:
 
 
 def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """What a client asks is heard in order, and each answer reaches the client that asked; the engine hears nothing."""
+    """A client's requests arrive in order, and each answer goes to the client that asked. The engine is not
+    involved."""
     hosts, asked = with_a_handler(net)
     caplog.clear()
     with Stranger(hosts[0]) as stranger:
@@ -66,7 +67,7 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
             for client in three:
                 client.request(turn)
         net.run(lambda: len(asked) == 9)
-        asked.sort(key=lambda each: each[1].id)  # stable: the order among those of one client is seen in the answers
+        asked.sort(key=lambda each: each[1].id)  # a stable sort, so each client's requests stay in order
         for number, request in reversed(asked):
             assert answer(hosts[0], number, msg.KeysAnswer(request.id, [b"%d" % number]), last=False) == "sent"
             assert answer(hosts[0], number, msg.DoneAnswer(request.id)) == "sent"
@@ -82,8 +83,7 @@ def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_a_client_that_waits_is_pinged_and_one_that_rests_is_dropped(net: Net) -> None:
-    """While a client waits for an answer it hears that the node is alive; without a request it may stay for a
-    minute."""
+    """While a client waits for an answer, the node pings it. An idle client is disconnected after a minute."""
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
@@ -106,7 +106,7 @@ def live_client(host: Host) -> sockets.SocketConnection:
 
 @pytest.mark.parametrize("what", ["too many", "too large", "twice", "zero", "no handler"])
 def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
-    """A client that has too much under way, or breaks the rules, is told so and closed; the next one is welcome."""
+    """A client that sends too many or invalid requests gets an error and is disconnected. The next client is served."""
     hosts, asked = with_a_handler(net)
     if what == "no handler":
         hosts[0].wire.clients.on_request = None
@@ -135,7 +135,8 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
 
 
 def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """Of more clients than there may be, those stay that rested last; one that waits for an answer stays, too."""
+    """If there are too many clients, those that have been idle longest are disconnected. One that waits for an answer
+    stays."""
     hosts, asked = with_a_handler(net)
     caplog.clear()
     with Stranger(hosts[0]) as stranger:
@@ -153,7 +154,7 @@ def test_more_clients_than_there_may_be(net: Net, caplog: pytest.LogCaptureFixtu
 
 
 def test_busy_clients_keep_their_places(net: Net) -> None:
-    """When all clients wait for answers a new one is told that there is no room."""
+    """If all clients wait for answers, a new one is refused."""
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
         busy = [RawClient(net, stranger, hosts[0]) for _ in range(CLIENTS_MAX)]
@@ -169,7 +170,8 @@ def test_busy_clients_keep_their_places(net: Net) -> None:
 
 
 def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """What waits for a client that does not read is bounded: parts of answers are held back; then it is dropped."""
+    """Only a limited amount of data is queued for a client that doesn't read: further parts of answers are held back,
+    and then the client is disconnected."""
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
         client = RawClient(net, stranger, hosts[0])
@@ -187,11 +189,11 @@ def test_a_client_that_never_reads(net: Net, caplog: pytest.LogCaptureFixture) -
         serves(net, hosts)
 
 
-# -- what is kept for them --------------------------------------------------------------------------------------------
+# -- memory -----------------------------------------------------------------------------------------------------------
 
-LARGE = 5 * 1024 * 1024  # of the `MAX_FRAME` that a client may say at once
+LARGE = 5 * 1024 * 1024  # less than `MAX_FRAME`, the most that a client can send in one frame
 LARGE_REQUEST = frame(peer_messages.encode(msg.SetRequest(1, 1.0, b"key", bytes(LARGE))))
-LITTLE = 1024 * 1024  # for all clients: there is room for one large frame, and little more
+LITTLE = 1024 * 1024  # for all clients together: room for one large frame, and little more
 
 
 def kept(host: Host) -> int:
@@ -200,7 +202,8 @@ def kept(host: Host) -> int:
 
 
 def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
-    """Send all of this, or until the node has closed the connection; what the node keeps stays within bounds."""
+    """Send all of `data`, or until the node disconnects the client, and check that the node keeps no more than it
+    may."""
     left = memoryview(data)
 
     def sent() -> bool:
@@ -216,15 +219,15 @@ def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
         return client.gone or not left
 
     net.run(sent, seconds=60.0)
-    for _ in range(300):  # what the system still holds
+    for _ in range(300):  # data that the operating system still buffers
         net.round()
         assert kept(host) <= host.wire.clients.room
 
 
 def test_halves_of_asks_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients that stop half-way take up a bounded amount of memory, all together: for another one's large request the
-    one that has been silent longest goes, and is told why. Small requests are heard all the while, and members are
-    not."""
+    """Incomplete requests of all clients together use a limited amount of memory. If another client sends a large
+    request, the one that has been silent longest gets an error and is disconnected. Small requests are still answered,
+    and members are not affected."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
@@ -247,7 +250,7 @@ def test_halves_of_asks_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_two_asks_half_way_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of two large requests that come side by side, and for which there is no room together, one is heard."""
+    """If two large requests arrive at the same time, and there is only room for one, that one is served."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
@@ -261,7 +264,7 @@ def test_two_asks_half_way_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """A request may take its time, as long as more of it comes; when nothing does, the client goes, and a line says
+    """A request may arrive slowly, but if nothing arrives for a while, the client is disconnected, and the log says
     why."""
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
@@ -279,18 +282,19 @@ def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCap
 
 
 def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients that ask and never read take up a bounded amount of memory, all together; one that reads is answered."""
+    """Answers to clients that don't read use a limited amount of memory in total. A client that reads is still
+    answered."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
     hosts, asked = with_a_handler(net)
     hosts[0].wire.clients.room = room = 2 * MAX_FRAME
     with Stranger(hosts[0]) as stranger:
         reads, *deaf = [RawClient(net, stranger, hosts[0]) for _ in range(6)]
-        for turn in range(1, 5):  # the system itself takes some of it
+        for turn in range(1, 5):  # several times, because the operating system buffers some of the data
             for client in deaf:
                 try:
                     client.request(turn)
                 except OSError:
-                    pass  # it is gone
+                    pass  # it was disconnected
             net.pass_time(0.1)
             while asked:
                 number, request = asked.pop()
@@ -308,7 +312,7 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
 
 
 def test_an_ask_is_given_back_in_time(net: Net) -> None:
-    """When its timeout is over, and when its client is gone, a request is given back, to be begun no more."""
+    """`on_over` is called for a request when its timeout has expired, or when its client has disconnected."""
     hosts, asked = with_a_handler(net)
     over: list[int] = []
     hosts[0].wire.clients.on_over = lambda client, request: over.append(request.id)

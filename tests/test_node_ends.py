@@ -1,4 +1,4 @@
-"""Whatever is raised in a node's thread ends it as any failure does: it says so, tells who waits, and can be closed."""
+"""Any exception in a node's thread stops the node: waiting calls fail, its status says so, and it can be closed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.clusters import wait_until
 
 
 class Codec:
-    """May raise something in the node's own thread alone, where it was not when the write was checked."""
+    """A codec that raises `error()` when a node's thread decodes a value."""
 
     def __init__(self, error: Callable[[], BaseException] | None = None) -> None:
         self._error = error
@@ -36,9 +36,9 @@ class Codec:
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
 def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
-    """The write is not acknowledged, the node serves nothing more and says so, and `close` returns; a node on which
-    that is not raised then has the write (promises 5 and 8). Release 0.1.0 writes such commands, for which a codec of
-    the program's runs in every node."""
+    """The write is not acknowledged, the node stops and says so, and `close` returns. If the error does not occur when
+    the node is opened again, it has the write (promises 5 and 8). The command is one that release 0.1.0 writes: to
+    apply it, every node runs the program's codec."""
     d = ReplicatedDict[str, Any](tmp_path, codec=Codec(error))
     d["k"] = 1
     later = d.submit("other", 1)
@@ -56,7 +56,8 @@ def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseE
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
 def test_what_is_raised_in_a_call_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
-    """A thread that waits for a call of the node's thread is told as well. Its own mistake ends nothing."""
+    """If a function that was called in the node's thread raises `SystemExit` or `KeyboardInterrupt`, the node stops,
+    and the caller gets `StorageError`. An ordinary exception only reaches the caller."""
     d = ReplicatedDict[str, int](tmp_path)
 
     def fail() -> None:
@@ -72,7 +73,8 @@ def test_what_is_raised_in_a_call_ends_the_node(tmp_path: Path, error: type[Base
 
 
 def test_no_call_is_left_unanswered(tmp_path: Path) -> None:
-    """Calls from many threads while the node closes are all answered, or refused at once with why it stopped."""
+    """If many threads make calls while the node closes, each call is answered, or refused at once with
+    `ClosedError`."""
     d = ReplicatedDict[str, int](tmp_path / "d")
     node = d._host.node
     asked: list[Call[int]] = []
@@ -99,7 +101,7 @@ def test_no_call_is_left_unanswered(tmp_path: Path) -> None:
 
 
 def test_a_write_for_which_there_is_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write that can't be put into a command, because there is no memory left, is refused, and the node goes on."""
+    """If memory runs out while a write is encoded, the write is refused, and the node goes on."""
     encode, refused = Proposals._encode, [MemoryError()]
 
     def encode_later(self: Proposals, batch: Any) -> bytes:
@@ -118,7 +120,8 @@ def test_a_write_for_which_there_is_no_memory(tmp_path: Path, monkeypatch: pytes
 
 
 def test_own_threads_have_a_stack_of_their_own(tmp_path: Path) -> None:
-    """A program whose threads have the smallest stack can use keys as deep as can be, and keeps its own choice."""
+    """The package's threads have their own stack size: deeply nested keys work even if the program has chosen the
+    smallest one, and the program's choice stays in force."""
     key: Any = 1
     for _ in range(60):
         key = (key,)

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,7 @@ SECRET = "known to no other user"
 
 
 def program(path: Path, text: str) -> subprocess.Popen[bytes]:
-    """A program with a shared dict `d`, in a process group of its own. It has said that it is ready."""
+    """Start a program with a shared dict `d` in its own process group, and wait until it is ready."""
     begin = (
         "import os, signal, sys, time\nfrom replidict import Options, ReplicatedDict\n"
         f"d = ReplicatedDict({str(path)!r}, share=True, options=Options(durability='process'))\n"
@@ -42,7 +43,7 @@ def _begin_with(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
 
 
 def test_many_start_one(tmp_path: Path) -> None:
-    """Of many that open a new directory at once, one starts the node, and all use it."""
+    """If several programs open a new directory at once, one of them starts the node, and all use it."""
     path = tmp_path / "d"
     with ThreadPoolExecutor(8) as pool:
         dicts = list(pool.map(lambda _: opened(path, timeout=60.0), range(8)))
@@ -54,7 +55,7 @@ def test_many_start_one(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("used", [False, True])
 def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
-    """When the last program has closed its dict, the directory is free at once, whether or not that was used."""
+    """When the last program has closed its dict, the directory is free at once, even if the dict was never used."""
     with opened(tmp_path / "d") as d, opened(tmp_path / "d"):
         if used:
             d["a"] = 1
@@ -63,14 +64,15 @@ def test_closing_the_last_leaves_nothing(tmp_path: Path, used: bool) -> None:
 
 @pytest.mark.parametrize("use", ["", "d['a'] = 1; "])
 def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
-    """When the last program was killed, the node process ends by itself."""
+    """When the last program is killed, the node process ends by itself."""
     with program(tmp_path / "d", f"{use}print('ready', flush=True); time.sleep(600)") as last:
         last.kill()
     wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
 
 
 def test_who_does_not_share_gets_the_directory_of_the_killed(tmp_path: Path) -> None:
-    """A node process that waits for other programs gives the directory to one that opens it for itself."""
+    """After the last program was killed, another one can open the directory without `share=True`: the node process
+    gives it up."""
     with program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
         with pytest.raises(StorageError, match="in use"):
             opened(tmp_path / "d", share=False)
@@ -80,7 +82,8 @@ def test_who_does_not_share_gets_the_directory_of_the_killed(tmp_path: Path) -> 
 
 
 def test_a_removed_directory_is_not_made_anew(tmp_path: Path) -> None:
-    """A node process whose directory was removed, after its last program was killed, ends and makes nothing."""
+    """If the directory is removed after the last program was killed, the node process ends, and does not create it
+    again."""
     path = tmp_path / "d"
     with program(path, "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
         last.kill()
@@ -90,7 +93,8 @@ def test_a_removed_directory_is_not_made_anew(tmp_path: Path) -> None:
 
 
 def test_control_c(tmp_path: Path) -> None:
-    """Ctrl-C reaches all processes of a terminal's group, but not the node: the program finishes its work."""
+    """Ctrl-C interrupts every process in the terminal's foreground group, but not the node process. So the program can
+    still write."""
     text = """
 try:
     print("ready", flush=True)
@@ -109,7 +113,8 @@ except KeyboardInterrupt:
 
 
 def test_a_node_that_is_told_to_end(tmp_path: Path) -> None:
-    """A service manager that stops all processes at once stops the node after the programs that use it."""
+    """If a service manager sends SIGTERM to all processes at once, the node process ends after the programs that use
+    it."""
     with opened(tmp_path / "d") as d:
         d["a"] = 1
         node = running(tmp_path / "d")
@@ -121,7 +126,7 @@ def test_a_node_that_is_told_to_end(tmp_path: Path) -> None:
 
 
 def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
-    """The node process keeps no pipe and no listening socket of the program open, nor its directory."""
+    """The node process inherits no pipe from the program, and has its own working directory and session."""
     read, write = os.pipe()
     os.set_inheritable(write, True)
     with opened(tmp_path / "d"):
@@ -134,7 +139,7 @@ def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
 
 
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
-    """The secret is neither in the command line nor in the environment of the node process, nor in a file."""
+    """The secret is neither in the node process's command line or environment nor in a file."""
     (address,) = free_addresses(1)
     with opened(tmp_path / "d", address=address, secret=SECRET) as d:
         d["a"] = 1
@@ -144,7 +149,7 @@ def test_the_secret_is_not_shown(tmp_path: Path) -> None:
 
 
 def test_errors_of_opening_are_the_programs(tmp_path: Path) -> None:
-    """What keeps the node from being opened is raised in the program, as it is without `share=True`."""
+    """If the node can't be opened, the program gets the same exception as without `share=True`."""
     (address, other) = free_addresses(2)
     with opened(tmp_path / "d", address=address) as d:
         d["a"] = 1
@@ -165,7 +170,8 @@ def test_errors_of_opening_are_the_programs(tmp_path: Path) -> None:
 
 
 def test_other_settings_than_the_node_has(tmp_path: Path) -> None:
-    """A program that relies on other settings than those of the running node is told so."""
+    """If a program opens a shared dict with other settings than those of the running node, the error names the
+    setting."""
     (address,) = free_addresses(1)
     with opened(tmp_path / "d"):
         with pytest.raises(ValueError, match="durability='process'"):
@@ -176,8 +182,18 @@ def test_other_settings_than_the_node_has(tmp_path: Path) -> None:
             opened(tmp_path / "d", address=address)
 
 
+def test_other_options_that_have_no_effect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If a program gives other options than the running node has, a warning says how to change them."""
+    with opened(tmp_path / "d"):
+        opened(tmp_path / "d", options=replace(QUICK, history_entries=10)).close()  # each program has a history
+        assert "Options(" not in caplog.text
+        opened(tmp_path / "d", options=replace(QUICK, log_retain=10)).close()
+        assert re.search(r"runs with Options\(log_retain=20000\), not 10: .*stop them all", caplog.text)
+
+
 def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program that a server has reloaded with other options gets them when the last with the old ones has left."""
+    """If a server reloads a program with other options, opening the dict waits until the last program with the old
+    options has closed it."""
     met, sleep = threading.Event(), time.sleep
 
     def look_again(seconds: float) -> None:
@@ -198,7 +214,7 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_the_log_of_the_node_is_the_programs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Lines of the node's log are logged in the program that uses it, by the same logger."""
+    """Log records of the node process are logged in the program, under the same logger's name."""
     _begin_with(monkeypatch, "from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
     addresses = free_addresses(2)
     with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
@@ -208,14 +224,15 @@ def test_the_log_of_the_node_is_the_programs(
 
 
 def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
-    """SQLite forbids that, also after the parent has closed it; with `share=True` the child need not."""
+    """A forked child can't open its parent's directory for itself, even after the parent has closed it, because SQLite
+    forbids that. With `share=True` it can."""
     d: Dict = ReplicatedDict(tmp_path / "d", options=QUICK)
     d["a"] = 1
     (closed, close), (answer, say) = os.pipe(), os.pipe()
     child = os.fork()
     if not child:
         os.close(close)
-        os.read(closed, 1)  # until the parent has closed both
+        os.read(closed, 1)  # until the parent has closed the dict
         try:
             opened(tmp_path / "d", share=False)
         except StorageError as error:
@@ -233,7 +250,7 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
 
 
 def test_killed_again_and_again(tmp_path: Path) -> None:
-    """Each write that has returned is there, however often the node process is killed."""
+    """Every write that has returned is kept, and applied once, however often the node process is killed."""
     with opened(tmp_path / "d", timeout=60.0) as d, ThreadPoolExecutor(1) as pool:
         written = pool.submit(lambda: [d.increment("n") for _ in range(1000)])
         for _ in range(3):
@@ -243,7 +260,8 @@ def test_killed_again_and_again(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process be the parent of all below it")
 def test_the_first_process_of_a_container(tmp_path: Path) -> None:
-    """A program to which the system gives all orphans, the node process among them, leaves no zombie of it."""
+    """If the program adopts orphaned processes, as the first process in a container does, it leaves no zombie of the
+    node process."""
     text = """
 import ctypes
 from pathlib import Path
@@ -267,8 +285,33 @@ print("ready", flush=True)
     assert first.returncode == 0
 
 
+def test_a_node_that_fails_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the disk fails, the node is started again, once. If it soon fails again, every call raises the reason."""
+    fail = """
+from replidict.errors import StorageError
+from replidict.storage.store import Store
+def commit(self, commit_index=0, commit=Store.commit):
+    if self.log.appended_bytes > 100_000:
+        raise StorageError("no space left")
+    return commit(self, commit_index)
+Store.commit = commit
+"""
+    _begin_with(monkeypatch, fail)
+    stopped: list[ReplidictError] = []
+    with opened(tmp_path / "d", timeout=60.0) as d:
+        d.on_stop(stopped.append)
+        d["a"] = 1
+        with pytest.raises(StorageError, match=r"may or may not be applied: .*no space left"):
+            d["large"] = bytes(200_000)
+        with pytest.raises(StorageError, match="no space left"):
+            d["b"] = 1
+        wait_until(lambda: bool(stopped), "on_stop is called")
+        with opened(tmp_path / "d") as again:
+            assert again["a"] == 1
+
+
 def test_a_node_process_that_fails_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the new interpreter prints at its end is in the program's error."""
+    """If the new interpreter fails, the program's exception contains what it printed."""
     _begin_with(monkeypatch, "import nothing_of_that_name")
     with pytest.raises(ReplidictError, match="No module named 'nothing_of_that_name'"):
         opened(tmp_path / "d")
@@ -276,7 +319,7 @@ def test_a_node_process_that_fails_at_once(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_a_node_process_that_is_killed_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever was starting it starts another one."""
+    """If the node process is killed while it starts, the program starts another one."""
     once = str(tmp_path / "once")
     _begin_with(monkeypatch, f"if not os.path.exists({once!r}): os.mkdir({once!r}); os.kill(os.getpid(), 9)")
     with opened(tmp_path / "d", timeout=60.0) as d:

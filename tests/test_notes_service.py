@@ -1,4 +1,4 @@
-"""The service of `examples/notes_service.py` on three hosts, each of which is killed under load."""
+"""Runs `examples/notes_service.py` on three hosts, and kills each of them under load."""
 
 from __future__ import annotations
 
@@ -14,24 +14,25 @@ from examples.notes_hosts import note, tell
 from examples.web_hosts import Host, ask, three_hosts
 
 LIMIT = 10
-"""How often the service greets a user in an hour."""
+"""How often the service greets a user per hour."""
 
 PAUSE = 0.1
-"""Seconds between two calls of a user or an agent, in which a host that starts has the processor."""
+"""How long a user or an agent pauses between two requests, in seconds, so that a host that is starting gets the
+processor."""
 
 
 class Load:
-    """Users and agents, who ask any host, and again if it fails."""
+    """Users and agents, which send requests to any host, and try again if it fails."""
 
     def __init__(self, hosts: list[Host], http: httpx2.AsyncClient) -> None:
         self._hosts, self._http = hosts, http
         self._over = False
         self._notes = 0
         self.greeted = Counter[str]()
-        """How often each user was greeted, by the cookie of the login."""
+        """How often each user was greeted. The keys are the cookies of their logins."""
 
     async def agent(self) -> None:
-        """Note one thing after another. What one answer has shown is there in each later one."""
+        """Add one note after another. Each answer must contain all notes that an earlier one contained."""
         session, seen = None, list[str]()
         while not self._over:
             await asyncio.sleep(PAUSE)
@@ -47,7 +48,7 @@ class Load:
                 self._notes += 1
 
     async def users(self) -> None:
-        """Log in one after another, and ask several hosts at once. Whoever has logged in before is still known."""
+        """Log in as one user after another, and send several requests at once. Earlier logins must still be valid."""
         while not self._over:
             await asyncio.sleep(PAUSE)
             login = await self._ask("POST", f"/login?name=user{random.random()}")
@@ -60,7 +61,8 @@ class Load:
         self.greeted[login] += answer is not None
 
     async def _ask(self, method: str, path: str, login: str = "") -> str | None:
-        """The cookie that an answer sets, if any; None if the host has refused, failed or died."""
+        """Send a request. Returns the cookie that the answer sets, or an empty string, or None if the host refused or
+        failed."""
         try:
             answer = await self._http.request(method, f"http://{self._web()}{path}", headers={"Cookie": login})
         except httpx2.HTTPError:
@@ -72,7 +74,7 @@ class Load:
         return random.choice(self._hosts).web
 
     async def goes_on(self) -> None:
-        """Wait for new notes and new users."""
+        """Wait until there are new notes and new users."""
         notes, users = self._notes + 4, len(self.greeted) + 4
         async with asyncio.timeout(60):
             while self._notes < notes or len(self.greeted) < users:
@@ -83,8 +85,8 @@ class Load:
 
 
 async def kill_each(hosts: list[Host]) -> Counter[str]:
-    """Kill one host after another under load, each while the two others are there. The first one is down at the
-    beginning. How often users were greeted."""
+    """Kill one host after another under load, each while the other two are running. The first host must be down at the
+    beginning. Returns how often each user was greeted."""
     async with httpx2.AsyncClient(timeout=20) as http, asyncio.TaskGroup() as tasks:
         load = Load(hosts, http)
         for work in (load.agent, load.agent, load.users, load.users):
@@ -102,8 +104,8 @@ async def kill_each(hosts: list[Host]) -> Counter[str]:
 
 
 def test_no_host_is_missed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """The example goes through, and holds under load: whichever host is killed, no user is let in more often than the
-    limit allows, no login is lost, and no state of the FastMCP server goes back."""
+    """The example works, also under load: whichever host is killed, no user is greeted more often than the limit
+    allows, no login is lost, and the FastMCP server forgets no note."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with three_hosts("examples.notes_service:app") as hosts:
         tell(*hosts)

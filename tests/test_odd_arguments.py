@@ -1,4 +1,4 @@
-"""Arguments of kinds that the types forbid, and Python programs pass all the same: `0` for False, a `StrEnum`."""
+"""Arguments that the type hints forbid, but that Python programs pass anyway, such as `0` for False or a `StrEnum`."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Name(StrEnum):
 
 
 class Text(str):
-    """What template engines make of texts, for instance."""
+    """A subclass of str, such as template engines return."""
 
 
 class Number(int):
-    """As `Text`."""
+    """A subclass of int."""
 
 
 class Few(IntEnum):
@@ -49,7 +49,7 @@ def d(tmp_path: Path) -> Iterator[ReplicatedDict[Any, Any]]:
 
 
 def calls(d: ReplicatedDict[Any, Any], odd: Any) -> Iterator[Callable[[], object]]:
-    """Public calls in which one argument is odd."""
+    """Yield public calls in which one argument is `odd`."""
     lock, permits = d.lock("lock"), d.semaphore("permits", 3)
     yield lambda: d.lock(odd).acquire(False)
     yield lambda: d.lock("named", info=odd).acquire(False)
@@ -99,7 +99,8 @@ async def _acquire(d: ReplicatedDict[Any, Any], odd: Any) -> None:
 
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
 def test_no_argument_stops_a_node_or_spoils_its_log(d: ReplicatedDict[Any, Any], tmp_path: Path) -> None:
-    """Whatever is given: the call is carried out, or refused in a few words; the node goes on and opens again."""
+    """Whatever the argument is, the call either works or is refused with a short error. The node goes on, and opens
+    again."""
     for odd in ODD:
         for number, call in enumerate(calls(d, odd)):
             refusal = ""
@@ -116,7 +117,8 @@ def test_no_argument_stops_a_node_or_spoils_its_log(d: ReplicatedDict[Any, Any],
 
 
 def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
-    """Such an entry in the log would stop every node, each time that it is opened."""
+    """A command with an argument of a wrong type is refused before it is sent. In the log, it would stop every node,
+    each time that the node is opened."""
     with pytest.raises(TypeError, match="Acquire has an argument of a wrong kind"):
         Write(cmd.Acquire("lock", 1, 2, False, 0, 0, "holder", ""), 64, lambda: None)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="BreakLock has an argument of a wrong kind"):
@@ -124,7 +126,7 @@ def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
 
 
 def test_names_of_enums_and_numbers_for_truth(d: ReplicatedDict[Any, Any]) -> None:
-    """`acquire(0)` is what older programs say, and a `StrEnum` is where many keep their names."""
+    """`acquire(0)` and names from a `StrEnum` work, because many programs use them."""
     lock, other = d.lock(Name.REPORT), d.lock("report")
     assert lock.acquire(1)  # type: ignore[arg-type]
     assert not other.acquire(0)  # type: ignore[arg-type]
@@ -136,7 +138,7 @@ def test_names_of_enums_and_numbers_for_truth(d: ReplicatedDict[Any, Any]) -> No
 
 
 def test_a_timeout_of_zero_tries_once(d: ReplicatedDict[Any, Any]) -> None:
-    """As in `threading`, it obtains what is free, and does not wait for what is not."""
+    """As in `threading`, `acquire(timeout=0)` acquires what is free, and does not wait."""
     lock, permit = d.lock("lock"), d.semaphore("permit", 1)
     assert lock.acquire(timeout=0) and permit.acquire(timeout=0)
     assert not lock.acquire(timeout=0) and not permit.acquire(timeout=0)
@@ -151,7 +153,7 @@ def test_a_timeout_of_zero_tries_once(d: ReplicatedDict[Any, Any]) -> None:
 
 
 def test_functions_that_could_not_be_called_are_refused(d: ReplicatedDict[Any, Any]) -> None:
-    """A callback that is needed at night fails when it is given, and not when it is called."""
+    """A callback that takes the wrong number of arguments is refused when it is registered, not when it is called."""
     too_few: Any = lambda: None  # noqa: E731
     too_many: Any = lambda one, two: None  # noqa: E731
     for function in (too_few, too_many):
@@ -167,7 +169,8 @@ def test_functions_that_could_not_be_called_are_refused(d: ReplicatedDict[Any, A
 
 
 def test_a_coroutine_from_a_plain_function_has_not_run(d: ReplicatedDict[Any, Any]) -> None:
-    """A lambda that calls a coroutine function is refused by what it returns, and nothing is written."""
+    """If a function returns a coroutine or a generator, its body has not run. That is an error, and nothing is
+    written."""
 
     async def write(t: Any) -> None:
         t["ran"] = True
@@ -193,7 +196,8 @@ def test_a_coroutine_from_a_plain_function_has_not_run(d: ReplicatedDict[Any, An
 
 
 def test_functions_of_which_a_call_runs_nothing(d: ReplicatedDict[Any, Any]) -> None:
-    """They would seem to have been called."""
+    """Generator functions and coroutine functions are refused as callbacks, because calling one doesn't run its
+    body."""
 
     def generator(given: Any = None) -> Iterator[None]:
         d["ran"] = True
@@ -232,3 +236,19 @@ def test_functions_of_which_a_call_runs_nothing(d: ReplicatedDict[Any, Any]) -> 
     for not_for_coroutines in (generator, both):
         asyncio.run(main(not_for_coroutines))
     assert not d
+
+
+def test_options_are_not_attributes(d: ReplicatedDict[Any, Any]) -> None:
+    """Setting `d.timeout` has no effect, and causes a warning. A subclass may have attributes with the names of
+    options."""
+
+    class Settings(ReplicatedDict[Any, Any]):
+        pass
+
+    for name in ("codec", "options", "timeout"):
+        for each in (d, d.aio, d.sub("a/")):
+            with pytest.warns(UserWarning, match=f"{name}= is an argument of ReplicatedDict"):
+                setattr(each, name, 5)
+    settings = Settings.__new__(Settings)
+    settings.timeout = 5  # type: ignore[attr-defined]
+    d.label = "jobs"  # type: ignore[attr-defined]

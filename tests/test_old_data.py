@@ -1,4 +1,4 @@
-"""What release 0.1.0 left on disks: directories, backups and automatic snapshots open with what that release held."""
+"""Directories, backups and automatic snapshots of release 0.1.0 can still be opened, and have the same content."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from replidict import ReplicatedDict
-from replidict.storage import schema
+from replidict.storage import database, directory, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.version import LEVEL
@@ -38,7 +38,8 @@ def held(d: Any) -> list[list[Any]]:
 
 
 def held_by_a_node(path: Path, **arguments: Any) -> list[list[Any]]:
-    """What a node that opens this directory holds: at once, after its level was raised, and after another start."""
+    """Return what a node that opens this directory contains, and check that a restart with a higher feature level keeps
+    it."""
     with ReplicatedDict[Any, Any](path, **arguments) as d:
         found = held(d)
         wait_until(lambda: d.status().feature_level == LEVEL, "the level is raised")
@@ -52,8 +53,8 @@ def held_by_a_node(path: Path, **arguments: Any) -> list[list[Any]]:
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
 def test_a_directory(made_by_0_1_0: Callable[[str], Path], name: str) -> None:
-    """A node's directory opens with equal keys, values, order and revisions, whether the node was closed or killed;
-    it can be inspected before and after."""
+    """A directory opens with the same keys, values, order and revisions, whether its node was closed or killed. It can
+    be inspected before and after."""
     path = made_by_0_1_0(name)
     found = inspect(path)
     assert (found.damage, found.feature_level) == (None, 1)
@@ -64,7 +65,7 @@ def test_a_directory(made_by_0_1_0: Callable[[str], Path], name: str) -> None:
 
 @pytest.mark.parametrize("name", ["backup", "snapshot"])
 def test_a_backup(made_by_0_1_0: Callable[[str], Path], tmp_path: Path, name: str) -> None:
-    """A backup, and a snapshot that was taken by itself, are restored to the same."""
+    """A backup and an automatic snapshot can be restored, and have the same content."""
     if name == "backup":
         (backup,) = made_by_0_1_0("backup").iterdir()
     else:
@@ -76,7 +77,7 @@ def test_a_backup(made_by_0_1_0: Callable[[str], Path], tmp_path: Path, name: st
 
 
 def test_the_disk_of_a_member(made_by_0_1_0: Callable[[str], Path]) -> None:
-    """The disk of one of three is recovered, and goes on with the same."""
+    """A cluster can be recovered from the disk of one of three members, and has the same content."""
     path = made_by_0_1_0("member")
     (address,) = free_addresses(1)
     with survivors(path, []) as found:
@@ -85,7 +86,7 @@ def test_the_disk_of_a_member(made_by_0_1_0: Callable[[str], Path]) -> None:
 
 
 def test_a_directory_shrinks(made_by_0_1_0: Callable[[str], Path]) -> None:
-    """The file of an earlier release gives space back, too, from its first start with this one on."""
+    """The file of an earlier release also shrinks when keys are deleted, once this release has opened it."""
     path = made_by_0_1_0("killed")
     with ReplicatedDict[Any, Any](path) as d:
         before = held(d)
@@ -95,3 +96,16 @@ def test_a_directory_shrinks(made_by_0_1_0: Callable[[str], Path]) -> None:
             del d[f"large {number}"]
         wait_until(lambda: (path / FILE_NAME).stat().st_size < 2_000_000, "it is short again")
         assert held(d) == before
+
+
+def test_a_copy_that_was_interrupted_is_removed(
+    made_by_0_1_0: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If a process was killed while it copied the file of an earlier release, the next one removes the copy, even if
+    there is no room for another."""
+    path = made_by_0_1_0("killed")
+    copy = path / f"{FILE_NAME}.new"
+    copy.write_bytes(bytes(100))
+    monkeypatch.setattr(directory, "reserve_of", lambda folder: (0, 0))
+    database.connect(path / FILE_NAME, "fsync").close()
+    assert not copy.exists()

@@ -1,4 +1,4 @@
-"""What differs between operating systems, and has to come out the same. `make windows` runs these tests, too."""
+"""Functions that hide the differences between operating systems. `make windows` runs these tests, too."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def twice(tmp_path: Path) -> Iterator[tuple[int, int]]:
 
 
 def test_a_lock_is_for_one(twice: tuple[int, int]) -> None:
-    """Who comes second is told at once, and gets the lock when the first has given it back."""
+    """Locking a file that is already locked fails at once, and works once the first lock is released."""
     first, second = twice
     lock(first)
     with pytest.raises(BlockingIOError):
@@ -49,7 +49,7 @@ def test_a_lock_is_for_one(twice: tuple[int, int]) -> None:
 
 
 def test_bytes_stay_what_they_are(twice: tuple[int, int], tmp_path: Path) -> None:
-    """No line end is changed, and a read or write at an offset needs no other one before it."""
+    """Line ends are not converted, and reads and writes use the given offset."""
     first, second = twice
     write_at(first, b"\n\r\n\x1a", 10)
     write_at(first, b"begin", 0)
@@ -60,7 +60,7 @@ def test_bytes_stay_what_they_are(twice: tuple[int, int], tmp_path: Path) -> Non
 
 
 def test_a_pipe_wakes_a_poll() -> None:
-    """Its end can be polled with sockets, and reading it never blocks."""
+    """The pipe can be polled together with sockets, and reading from it never blocks."""
     read_end, write_end = pipe()
     assert select.select([read_end.number], [], [], 0)[0] == []
     write_end.write()
@@ -83,7 +83,8 @@ def _listener(port: int) -> socket.socket:
 
 
 def test_one_listens_on_a_port() -> None:
-    """A second listener is refused, but not the next one, whose port still has old connections."""
+    """Two sockets can't listen on one port, but a port can be used again while old connections to it are in
+    TIME_WAIT."""
     with _listener(0) as first:
         port = first.getsockname()[1]
         with pytest.raises(OSError) as refused:
@@ -96,20 +97,20 @@ def test_one_listens_on_a_port() -> None:
 
 
 def test_an_error_of_a_socket_has_words() -> None:
-    """Whoever reads the log learns what happened."""
+    """The error of a socket has a message that explains it in the log."""
     error = socket_error(errno.ECONNREFUSED)
     assert isinstance(error, ConnectionRefusedError)
     assert "refused" in str(error)
 
 
 def test_the_clock_has_small_steps() -> None:
-    """It tells moments apart that are less than a heartbeat apart."""
+    """The clock's resolution is better than a millisecond."""
     moments = sorted({clock() for _ in range(100_000)})
     assert min(later - earlier for earlier, later in pairwise(moments)) < 0.001
 
 
 def test_windows_shares_no_dict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There, programs are told at once what to do instead."""
+    """On Windows, `share=True` and `attach` raise an error that says what to do instead."""
     monkeypatch.setattr(sys, "platform", "win32")
     with pytest.raises(ReplidictError, match=r"on Windows: open it in one of them, without share=True"):
         ReplicatedDict[str, int](tmp_path, share=True)

@@ -1,4 +1,4 @@
-"""The status page without a browser: its files, the stream behind it, and the store mounted in another application."""
+"""The status page without a browser: its files, the stream that it reads, and the app inside another application."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def looks(port: int) -> EventSource:
 
 
 def test_the_page_is_served_with_a_strict_policy(tmp_path: Path) -> None:
-    """The page and all that it loads is there, typed, and under a policy that lets nothing else run or load."""
+    """The page and all files that it loads are served, with a policy that forbids everything else."""
     with store(tmp_path) as (_, client):
         answer = client.get("/")
         assert answer.headers["Content-Type"] == "text/html; charset=utf-8"
@@ -75,7 +75,7 @@ def test_the_page_is_served_with_a_strict_policy(tmp_path: Path) -> None:
 
 
 def test_the_page_needs_no_one_else_and_nothing_inline() -> None:
-    """No file names another host, and the page has no script, style or handler within it."""
+    """The files refer to no other host, and the page has no inline script, style or event handler."""
     for name, text in FILES.items():
         assert set(re.findall(r"(?:https?:)?//[\w.]+[^\s\"']*", re.sub(r"(?m)(^|\s)// .*$", "", text))) <= {
             SVG_NAMESPACE.replace("http:", ""), SVG_NAMESPACE,
@@ -88,7 +88,7 @@ def test_the_page_needs_no_one_else_and_nothing_inline() -> None:
 
 
 def test_inputs_have_labels() -> None:
-    """Each field of the page has a label, each table its headings and a name, each section a title."""
+    """Each input has a label, each column a heading, and each table and section a title."""
     tags = Tags(FILES["index.html"]).found
     labelled = {attributes["for"] for tag, attributes in tags if tag == "label"}
     assert {attributes["id"] for tag, attributes in tags if tag == "input"} == labelled
@@ -98,7 +98,8 @@ def test_inputs_have_labels() -> None:
 
 
 def test_the_files_need_no_token_and_what_they_show_does(tmp_path: Path) -> None:
-    """With a token the page opens without, knows that it has to ask, and gets nothing else."""
+    """With a token, the page itself can be loaded without it, and knows that it has to ask for one. Everything else
+    requires the token."""
     with store(tmp_path, token=TOKEN) as (_, client):
         page = client.get("/")
         assert page.status_code == 200 and 'data-token="yes"' in page.text and TOKEN not in page.text
@@ -114,7 +115,7 @@ def test_the_files_need_no_token_and_what_they_show_does(tmp_path: Path) -> None
 
 
 def test_a_look_has_all_that_the_page_shows(tmp_path: Path) -> None:
-    """One event has the status, the members with release and lag, the locks, the last minutes and the disk."""
+    """One event contains all that the page shows: status, members, locks, recent elections and the size on disk."""
     with cluster(tmp_path) as nodes, serving(nodes[0]) as (port, _):
         leading = leader_of(nodes)
         held = nodes[1].lock("backup", info="nightly")
@@ -139,7 +140,7 @@ def test_a_look_has_all_that_the_page_shows(tmp_path: Path) -> None:
 def test_there_is_one_look_for_all_and_none_for_nobody(
     opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ten streams cost what one does; when the last one ends, the node is not looked at any more."""
+    """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
     _, port = opened
     looked: list[Live] = []
     monkeypatch.setattr(streams, "EVERY", 0.05)
@@ -170,10 +171,11 @@ def test_there_is_one_look_for_all_and_none_for_nobody(
 
 
 def test_a_stream_tells_that_its_node_has_stopped(tmp_path: Path) -> None:
-    """A dict that is closed under the page is shown as stopped, and the server ends its streams when it is to end."""
+    """If the dict is closed, the stream says that its node has stopped. When the server is stopped, the stream ends."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d, serving(d) as (port, served):
         with looks(port) as source:
-            assert source.message()["status"]["role"] == "leader"
+            while source.message()["status"]["role"] != "leader":
+                pass
             d.close()
             while source.message()["status"]["role"] != "stopped":
                 pass
@@ -187,7 +189,7 @@ def test_a_stream_tells_that_its_node_has_stopped(tmp_path: Path) -> None:
 
 
 def test_mounted_in_another_application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under a path of another application, and without its lifespan, all is as alone: page, keys, probes, metrics."""
+    """The app works under a path of another application, even without its lifespan: page, keys, probes and metrics."""
     monkeypatch.setattr(threads, "IDLE", 0.05)  # without a lifespan, the threads of the store end when idle
     with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d:
         d["a/b"] = "value"

@@ -1,4 +1,4 @@
-"""The status page in a real browser, Chromium without a window: what it shows, and how it follows an election."""
+"""The status page in headless Chromium: what it shows, and how it follows an election."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ pytestmark = pytest.mark.skipif(
 )
 
 FOLLOWS_WITHIN = 3.0
-"""Seconds between the moment at which a node knows its new leader and that at which its page names it."""
+"""How soon the page must show a new leader after its node knows of it, in seconds."""
 
 
 class Browser:
-    """A tab of Chromium, and what it did."""
+    """A tab of Chromium, with its console and its requests."""
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
@@ -51,7 +51,7 @@ class Browser:
         return str(self.driver.find_element(By.CSS_SELECTOR, selector).text)
 
     def texts(self, selector: str) -> list[str]:
-        """What several say, all of one moment."""
+        """Return the texts of all matching elements, read at the same time."""
         script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.innerText)"
         return [str(each) for each in self.driver.execute_script(script, selector)]
 
@@ -64,24 +64,24 @@ class Browser:
         field.send_keys(text)
 
     def shows(self, selector: str, text: str) -> None:
-        """In a moment, an element says something like this."""
+        """Wait until a matching element contains this text."""
         wait_until(lambda: any(text in each for each in self.texts(selector)), f"{selector} shows {text!r}", 30)
 
     def fits(self, width: int, height: int = 780) -> bool:
-        """Whether a screen of this width shows all of the page's width."""
+        """Whether the page fits into a screen of this width."""
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": True}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
         return bool(self.driver.execute_script("return document.documentElement.scrollWidth <= innerWidth"))
 
     def complaints(self) -> list[str]:
-        """What its console says."""
+        """Return the new messages in the console."""
         return [str(entry["message"]) for entry in self._log("browser")]
 
     def _log(self, kind: str) -> list[dict[str, Any]]:
         return list(self.driver.get_log(kind))  # type: ignore[no-untyped-call]
 
     def hosts(self) -> set[str]:
-        """Whom it has sent requests to."""
+        """Return the hosts to which the page has sent requests."""
         messages = [json.loads(entry["message"])["message"] for entry in self._log("performance")]
         urls = [each["params"]["request"]["url"] for each in messages if each["method"] == "Network.requestWillBeSent"]
         return {urlsplit(url).netloc for url in urls}
@@ -89,7 +89,7 @@ class Browser:
 
 @contextmanager
 def chromium_runs() -> Iterator[webdriver.Chrome]:
-    """Chromium without a window, as it is installed: what drives it must not look for another one in the network."""
+    """Run the installed Chromium without a window. Selenium must not search the network for another one."""
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
     for argument in ("headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "window-size=1200,900"):
@@ -110,7 +110,7 @@ def chromium() -> Iterator[webdriver.Chrome]:
 
 @contextmanager
 def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
-    """A tab that knows nothing, and sees a wide screen; its console must stay empty."""
+    """Use the browser with an empty tab and a wide screen, and check that its console stays empty."""
     browser = Browser(chromium)
     chromium.get("about:blank")
     browser.hosts(), browser.complaints()
@@ -123,13 +123,13 @@ def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
 
 
 def named_leader(rows: list[str]) -> list[str]:
-    """The addresses of the rows that say leader."""
+    """Return the addresses in the rows that contain "leader"."""
     return [row.split()[0] for row in rows if "leader" in row]
 
 
 def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """Members, the leader and a held lock are named; when the leader is killed, the page names the next one at once,
-    without a reload, an error, or a request to anybody else."""
+    """The page shows the members, the leader and a held lock. When the leader is killed, the page soon shows the next
+    one, without a reload, an error or a request to another host."""
     with three(tmp_path) as (nodes, urls), tab(chromium) as browser:
         leader = leader_of(urls)
         shown = (leader + 1) % 3
@@ -178,8 +178,8 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
 
 
 def test_figures_and_charts_show_what_there_is(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """Large numbers fit into their boxes, on any screen. A node that nobody writes to has no chart of how long writes
-    take, and that of the writes begins where the node began."""
+    """Large numbers fit into their boxes on any screen. If there were no writes, the page says so instead of showing
+    their latency. The chart of writes begins when the node was opened."""
     fit = """
         document.querySelectorAll("#figures dd").forEach((each) => { each.textContent = "12,345,678,901" });
         return [...document.querySelectorAll("#figures div")].every((each) => each.scrollWidth <= each.clientWidth)
@@ -201,7 +201,7 @@ def test_figures_and_charts_show_what_there_is(tmp_path: Path, chromium: webdriv
 
 
 def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """The processes that share this node are there with their numbers, as long as there are any."""
+    """The processes that share this node are listed as long as they are attached."""
     with (
         ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS, share=True) as d,
         serving(d) as (port, _),
@@ -220,7 +220,7 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
 
 
 def test_keys_are_browsed_and_values_read_on_request(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """Keys come by prefix, page by page; a value is shown as text, whatever it is, once its key is opened."""
+    """Keys are listed by prefix, page by page. A value is loaded when its key is opened, and always shown as text."""
     with (
         ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d,
         serving(d) as (port, _),
@@ -258,8 +258,8 @@ def test_keys_are_browsed_and_values_read_on_request(tmp_path: Path, chromium: w
 
 
 def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """With a token the page shows nothing before it has it, says when it is wrong, keeps it over a reload, and never
-    puts it into a URL."""
+    """With a token, the page asks for it before it shows anything, and reports a wrong one. It keeps the token when it
+    is reloaded, and never puts it into a URL."""
     token = "a-token-that-nobody-guesses"
     with (
         ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d,
@@ -276,7 +276,7 @@ def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> N
         complained: list[str] = []
 
         def complains() -> bool:
-            complained.extend(browser.complaints())  # which takes them out of the console
+            complained.extend(browser.complaints())  # this also removes them from the console
             return bool(complained)
 
         wait_until(complains, "the browser's own, of the answer 401")
@@ -292,7 +292,8 @@ def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> N
 
 
 def test_the_page_says_when_its_node_is_gone(tmp_path: Path, chromium: webdriver.Chrome) -> None:
-    """A page that loses its node says so, and goes on when it is back; one whose node has stopped says that."""
+    """If the page can't reach its node, it says so, and recovers when the node is back. If the node has stopped, it
+    says that."""
     with ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d, tab(chromium) as browser:
         with serving(d) as (port, _):
             browser.open(f"http://localhost:{port}")

@@ -1,4 +1,4 @@
-"""Real processes that are paused, killed while they count, or run out of disk (design, sections 2, 7 and 11)."""
+"""Real processes whose disk is full."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.storage_support import small_disk
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 @pytest.mark.parametrize("count", [1, 3], ids=["one node", "three nodes"])
 def test_a_full_disk_locks_nobody_out(tmp_path: Path, count: int) -> None:
-    """Values are refused while there is still room to open the nodes, to read and to delete. After that there is room
-    for others, again and again, and nothing acknowledged is lost (promises 1 and 8)."""
+    """Values are refused while there is still enough room to open the nodes, read and delete. Deleting makes room for
+    new values, again and again, and nothing that was acknowledged is lost (promises 1 and 8)."""
     addresses = free_addresses(count)
     with ExitStack() as ends:
         nodes = []

@@ -1,8 +1,9 @@
-"""A codec of the program's never runs while a command is applied: what it says or raises on one machine changes nothing
-on the others (promises 4 and 5)."""
+"""A program's own codec never runs while a command is applied. So if it behaves differently on one machine, the others
+are not affected (promises 4 and 5)."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Callable, Iterator
@@ -13,12 +14,13 @@ from typing import Any
 import pytest
 
 from replidict import EncodingError, LockLost, NotCommitted, ReplicatedDict, TransactionConflict
-from replidict.api.transact import commit_on
+from replidict.aio.async_dict import commit
+from replidict.api.transaction import Commit
 from replidict.testing import Cluster
 
 
 class Json:
-    """Says in which threads it ran."""
+    """A JSON codec that records in which threads it runs."""
 
     def __init__(self) -> None:
         self.threads: set[str] = set()
@@ -52,7 +54,7 @@ def fresh(cluster: Cluster, codec: Json) -> Iterator[None]:
 
 
 def test_comparing(cluster: Cluster) -> None:
-    """Values are equal if what the codec makes of them is, whatever their bytes are."""
+    """Values are compared after they are decoded, not by their bytes."""
     d = cluster[0]
     d["k"] = 1
     assert d.compare_and_set("k", 1.0, [1])
@@ -64,7 +66,7 @@ def test_comparing(cluster: Cluster) -> None:
 
 
 def test_adding(cluster: Cluster) -> None:
-    """An increment, alone and in transactions, adds to what the codec reads, and leaves the end of the key as it is."""
+    """An increment, alone or in a transaction, adds to the decoded value, and does not change when the key expires."""
     d = cluster[0]
     assert d.increment("n") == 1
     d.set("n", 1, ttl=60)
@@ -83,7 +85,8 @@ def test_adding(cluster: Cluster) -> None:
 
 
 def test_what_other_nodes_were_told_counts(cluster: Cluster) -> None:
-    """Each node decides by all that was acknowledged anywhere before the call, also where it changes nothing."""
+    """Each node decides with everything that was acknowledged on any node before the call, even if it then changes
+    nothing."""
     for n in range(60):
         there, here = cluster[n % 3], cluster[(n + 1) % 3]
         there["k"] = n
@@ -97,7 +100,7 @@ def test_what_other_nodes_were_told_counts(cluster: Cluster) -> None:
 
 
 def test_many_add_at_a_time(cluster: Cluster) -> None:
-    """Increments of threads on all nodes are each added once, and each caller gets a number of its own."""
+    """Concurrent increments on all nodes are applied once each, and each returns a different number."""
 
     def add(i: int) -> list[Any]:
         return [cluster[i % 3].increment("n", timeout=60) for _ in range(25)]
@@ -108,7 +111,7 @@ def test_many_add_at_a_time(cluster: Cluster) -> None:
 
 
 def test_what_can_not_be_added(cluster: Cluster) -> None:
-    """Errors name the key, and nothing is changed."""
+    """If a value can't be incremented, the error names its key, and nothing is changed."""
     d = cluster[0]
     d.update(text="x", large=1e308)
     revision = d.revision
@@ -124,27 +127,30 @@ def test_what_can_not_be_added(cluster: Cluster) -> None:
 
 
 def test_transactions_without_reading(cluster: Cluster) -> None:
-    """A transaction that only compares and writes, as HTTP's do, adds to what is there; its own conditions decide."""
+    """A transaction that only compares and writes, as over HTTP, increments the current value. Only its own conditions
+    can make it fail."""
     d = cluster[0]
     d["n"] = 1
     seen = d.revision
-    commit = commit_on(d)
-    commit.expect("n", seen)
-    commit.increment("n", 2)
-    commit.set("m", 5)
-    commit.increment("m", 1)
-    commit.discard("m")
-    commit.increment("m", 1)
-    assert commit.send(10) == seen + 1
+
+    def fill(command: Commit) -> None:
+        command.expect("n", seen)
+        command.increment("n", 2)
+        command.set("m", 5)
+        command.increment("m", 1)
+        command.discard("m")
+        command.increment("m", 1)
+
+    assert asyncio.run(commit(d.aio, fill, 10)) == seen + 1
     assert dict(d) == {"n": 3, "m": 1}
     with pytest.raises(TransactionConflict) as caught:
-        commit.send(10)
+        asyncio.run(commit(d.aio, fill, 10))
     assert caught.value.keys == ("n",)
     assert dict(d) == {"n": 3, "m": 1}
 
 
 def test_a_fence(cluster: Cluster) -> None:
-    """The lock is asked for first, whatever the comparison would say."""
+    """The lock is checked first: if it is lost, `LockLost` is raised whether the values are equal or not."""
     d = cluster[0]
     d["k"] = 1
     with d.lock("l") as held:
@@ -158,7 +164,7 @@ def test_a_fence(cluster: Cluster) -> None:
 def reading(
     d: ReplicatedDict[Any, Any], decode: Callable[[bytes], Any], timeout: float = 10.0
 ) -> ReplicatedDict[Any, Any]:
-    """The same dict, with a codec that reads otherwise."""
+    """Return the same dict with a codec that decodes with `decode`."""
     codec = Json()
     codec.decode = decode  # type: ignore[method-assign]
     other = ReplicatedDict.__new__(ReplicatedDict)
@@ -167,12 +173,12 @@ def reading(
 
 
 def test_a_value_that_changes_again_and_again(cluster: Cluster) -> None:
-    """The call ends with its time, and says that it changed nothing."""
+    """If the value keeps changing, the call fails when its timeout has passed, and says that it changed nothing."""
     d = cluster[0]
     d["n"] = 0
 
     def disturbed(data: bytes) -> Any:
-        """Others write whenever the value is read, until the time is over."""
+        """Write to the key whenever it is read, until the timeout has passed."""
         number = json.loads(data)
         d["n"] = number + 1
         if number == 5:
@@ -184,7 +190,7 @@ def test_a_value_that_changes_again_and_again(cluster: Cluster) -> None:
 
 
 def test_what_can_not_be_compared(cluster: Cluster) -> None:
-    """A value that `==` can't compare is named."""
+    """If `==` raises an exception, the error names the key."""
 
     class Odd:
         def __eq__(self, other: object) -> bool:

@@ -8,16 +8,27 @@ import queue
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from replidict import HistoryLost, LeaseLost, NotCommitted, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict import (
+    HistoryLost,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplicatedDict,
+    ReplidictError,
+    TransactionConflict,
+)
 from replidict.api import streams
+from replidict.machine import commands as cmd
+from replidict.node import calls
 from replidict.node.reads import pairs_in_order
+from replidict.node.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.clusters import Dict, cluster, wait_until
 
@@ -36,7 +47,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
 
 @pytest.fixture
 def d(whole: Dict, request: pytest.FixtureRequest) -> Dict:
-    """A dict of its own for each test."""
+    """An empty part of the dict for each test."""
     return whole.sub(f"{request.node.name}/")
 
 
@@ -44,8 +55,8 @@ def d(whole: Dict, request: pytest.FixtureRequest) -> Dict:
 
 
 def test_no_job_is_said_as_queue_says_it(d: Dict) -> None:
-    """`queue.Empty`, at once or after the timeout; and a job that is to rest, from the start or by who gave it back, is
-    not there yet."""
+    """If there is no job, `get` raises `queue.Empty`, at once or after the timeout. Jobs with a delay are not available
+    until it is over, whether they were put or given back with it."""
     jobs = d.queue("jobs/")
     jobs.put("given back")
     jobs.get().give_back(delay=3600)
@@ -64,7 +75,8 @@ def test_no_job_is_said_as_queue_says_it(d: Dict) -> None:
 
 
 def test_a_job_and_its_result_are_one_command(d: Dict) -> None:
-    """A worker that has lost its job writes nothing; one that still has it ends it by the commit."""
+    """If a worker has lost its job, a transaction that finishes the job writes nothing. Otherwise the commit also
+    removes the job."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     late = jobs.get()
@@ -79,11 +91,12 @@ def test_a_job_and_its_result_are_one_command(d: Dict) -> None:
         t["result"] = 2
         job.done(t)
     assert dict(d) == {"result": 2}
-    job.done()  # once more is nothing
+    job.done()  # finishing it again does nothing
 
 
 def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict) -> None:
-    """Both are done, or neither: also if the transaction ends last, or its conflict is caught in the job's block."""
+    """A job is finished if and only if its transaction is committed, even if the transaction's block is the outer one,
+    or its conflict is caught in the job's block."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     with d.transaction() as t, jobs.get() as job:
@@ -103,8 +116,8 @@ def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict) -> 
 
 
 def test_a_job_ends_once(d: Dict) -> None:
-    """What was given back is not finished afterwards, also not by the end of its block, nor the other way round. The
-    same twice is no error."""
+    """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
+    neither. Repeating the same call does nothing."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     with jobs.get() as job:
@@ -116,7 +129,7 @@ def test_a_job_ends_once(d: Dict) -> None:
         raise ZeroDivisionError
     with pytest.raises(LeaseLost, match="was given back before"):
         job.done()
-    jobs.put("y")  # the other one rests, since it has failed
+    jobs.put("y")  # the first job has a delay, because its work failed
     with pytest.raises(ZeroDivisionError), jobs.get() as job:
         with d.transaction() as t:
             job.done(t)
@@ -127,8 +140,72 @@ def test_a_job_ends_once(d: Dict) -> None:
     assert len(jobs) == 1
 
 
+def test_a_job_that_was_lost_unnoticed_is_not_given_back(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the cluster has already given the job to another worker, `give_back` raises `LeaseLost`, and so does every
+    later call."""
+    jobs, write = d.queue("jobs/"), calls.write
+    jobs.put("x")
+    job = jobs.get()
+
+    def write_too_late(node: Any, *arguments: Any) -> Any:
+        write(node, cmd.EndLeases([job._request.lease.id]), 16, 60)
+        return write(node, *arguments)
+
+    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
+        patch.setattr(calls, "write", write_too_late)
+        job.give_back(delay=3600)
+    for again in (job.done, job.give_back):
+        with pytest.raises(LeaseLost, match="was lost to another worker before"):
+            again()
+    assert jobs.get(timeout=60).attempts == 2
+
+
+@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("second", ["done", "give_back"])
+@pytest.mark.parametrize("first", ["done", "give_back"])
+def test_the_end_of_a_job_can_be_repeated(
+    d: Dict, monkeypatch: pytest.MonkeyPatch, first: str, second: str, late: bool
+) -> None:
+    """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
+    The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
+    after the second call has begun."""
+    jobs, write, unanswered = d.queue("jobs/"), calls.write, list[Any]()
+    jobs.put("x")
+    job = jobs.get()
+
+    def write_without_answer(*arguments: Any) -> None:
+        unanswered.append(arguments)
+        raise OutcomeUnknown("no majority")
+
+    def write_both(*arguments: Any) -> Any:
+        write(*unanswered.pop())
+        return write(*arguments)
+
+    monkeypatch.setattr(calls, "write", write_without_answer)
+    with pytest.raises(OutcomeUnknown):
+        getattr(job, first)()
+    monkeypatch.setattr(calls, "write", write_both if late else write)
+    if not late:
+        write(*unanswered.pop())
+    with nullcontext() if first == second else pytest.raises(LeaseLost):
+        getattr(job, second)()
+    assert not unanswered and not job.lost.is_set()
+    assert len(jobs) == (first == "give_back")
+
+
+def test_a_job_that_may_have_been_given_back_is_not_removed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the outcome of `give_back` is unknown, the end of the `with` block gives the job back, too."""
+    jobs = d.queue("jobs/")
+    jobs.put("x")
+    with jobs.get() as job, monkeypatch.context() as patched:
+        patched.setattr(calls, "write", Mock(side_effect=OutcomeUnknown("no majority")))
+        with pytest.raises(OutcomeUnknown):
+            job.give_back()
+    assert jobs.get(timeout=60).value == "x"
+
+
 def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
-    """A worker whose time is over just as a job comes has not tried to do it."""
+    """If a worker's timeout expires just when it gets a job, that does not count as an attempt."""
     jobs, seen, over = d.queue("jobs/"), list[int](), threading.Event()
 
     def work() -> None:
@@ -147,7 +224,8 @@ def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
 
 
 def test_a_job_that_could_not_be_removed_is_given_back(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its worker still refers to it, and takes the next job: it would wait for itself."""
+    """If a job can't be removed at the end of its block, it is given back. Otherwise its worker, which still refers to
+    it, could wait for a job that it holds itself."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     with monkeypatch.context() as patch, pytest.raises(NotCommitted), jobs.get() as job:
@@ -157,7 +235,7 @@ def test_a_job_that_could_not_be_removed_is_given_back(d: Dict, monkeypatch: pyt
 
 
 def test_a_job_that_goes_from_thread_to_thread(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
-    """The one that has it now is told when its key is removed."""
+    """If a job passes from one thread to another, its current holder learns that its key was removed."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     first = jobs.get()
@@ -166,22 +244,44 @@ def test_a_job_that_goes_from_thread_to_thread(d: Dict, caplog: pytest.LogCaptur
         wait_until(lambda: bool(d._host.node.machine.coordination.queues.waiting), "it waits")
         first.give_back()
         second = waiting.result(60)
-    d["something"] = 1  # the node has forgotten the first request now
+    d["something"] = 1  # by now, the node has forgotten the first request
     del d[f"jobs/{second.number:016}"]
     assert second.lost.wait(60)
 
 
 def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its first worker makes a queue of what is there, and not an empty one."""
+    """If a worker's copy does not contain imported jobs yet, the worker still makes a queue of them, not an empty
+    one."""
     d.update({f"jobs/{number:016}": number for number in (1, 2)})
-    views: list[Any] = [lambda *arguments: (0, [])]  # what the copy shows at first
+    views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
     monkeypatch.setattr(streams, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
     with d.queue("jobs/").get(timeout=60) as job:
         assert job.value == 1
 
 
+@pytest.mark.parametrize("use", ["get", "put"])
+def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
+    d: Dict, monkeypatch: pytest.MonkeyPatch, use: str
+) -> None:
+    """Jobs may be imported right before the first command of a worker, or of a program that adds a job."""
+    jobs, proposals = d.queue("jobs/"), d._host.node.proposals
+    submit = proposals.submit
+
+    def submit_after_import(write: Any, **options: Any) -> None:
+        if not isinstance(write.operation, cmd.RenewLeases):
+            monkeypatch.setattr(proposals, "submit", submit)
+            d["jobs/0000000000000001"] = "imported"
+        submit(write, **options)
+
+    monkeypatch.setattr(proposals, "submit", submit_after_import)
+    if use == "put":
+        assert jobs.put("x") == 2
+    with jobs.get(timeout=10) as job:
+        assert job.value == "imported"
+
+
 def test_a_job_that_nobody_refers_to_is_given_back(d: Dict) -> None:
-    """A worker that forgets `done` does not hold it for ever."""
+    """If a worker drops a job without calling `done`, the job is given back."""
     jobs = d.queue("jobs/")
     jobs.put("x")
     job = jobs.get()
@@ -191,7 +291,7 @@ def test_a_job_that_nobody_refers_to_is_given_back(d: Dict) -> None:
 
 
 def test_without_a_majority_a_worker_hears_why() -> None:
-    """`Empty` would say that there is nothing to do."""
+    """Without a majority, `get` raises `NotCommitted`: `queue.Empty` would mean that there is nothing to do."""
     with Cluster(3) as nodes:
         nodes[0].queue("jobs/").put("x")
         nodes.partition([0], [1, 2])
@@ -213,7 +313,7 @@ def test_without_a_majority_a_worker_hears_why() -> None:
     ],
 )
 def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
-    """With the argument, its value and what is right."""
+    """The error says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):
         wrong(whole)
 
@@ -222,7 +322,8 @@ def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
 
 
 def test_followers_on_all_nodes_see_each_entry_once(nodes: list[Dict]) -> None:
-    """Many append at once, without a gap; who follows from any number sees what came after it, in order."""
+    """Concurrent appends leave no gap in the numbers. A follower can begin after any entry, and gets all later ones in
+    order."""
     count = 40
     with ThreadPoolExecutor(8) as pool:
         numbers = pool.map(lambda n: nodes[n % 3].stream("audit/").append(n), range(count))
@@ -237,8 +338,31 @@ def test_followers_on_all_nodes_see_each_entry_once(nodes: list[Dict]) -> None:
     assert (stream.last, len(stream)) == (count, count)
 
 
+def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
+    stream, woken, taken = d.stream("s/"), threading.Event(), list[Any]()
+    reader = streams.EntryReader(d, stream._prefix, None, woken.set)
+    find = Waiters.find
+
+    def read_first(waiters: Waiters, changes: Any, number: int) -> None:
+        monkeypatch.setattr(Waiters, "find", find)
+        taken.extend(reader.take() for _ in range(3))
+        woken.clear()
+        find(waiters, changes, number)
+
+    stream.append("a")
+    assert woken.wait(60)
+    monkeypatch.setattr(Waiters, "find", read_first)
+    stream.append("b")
+    assert taken == [(1, "a"), (2, "b"), None]
+    stream.append("c")
+    assert woken.wait(10)
+    reader.close()
+
+
 def test_who_is_too_slow_is_told(d: Dict) -> None:
-    """With the number from which it can go on; and so is who continues after an entry of another cluster."""
+    """`HistoryLost` says from where a slow follower can go on. It is also raised for a follower that wants to begin
+    after an entry that the stream never had."""
     stream = d.stream("s/", keep=2)
     with stream.follow() as entries:
         for n in range(5):
@@ -246,7 +370,7 @@ def test_who_is_too_slow_is_told(d: Dict) -> None:
         with pytest.raises(HistoryLost, match=r"entry 1 .* was removed before") as lost:
             next(entries)
     assert lost.value.oldest == 4
-    for after in (lost.value.oldest - 1, 0):  # 0 is all that is kept
+    for after in (lost.value.oldest - 1, 0):  # 0 means from the oldest entry that is kept
         with stream.follow(after=after) as entries:
             assert next(entries).value == 3
     with stream.follow(after=0) as entries:
@@ -259,7 +383,8 @@ def test_who_is_too_slow_is_told(d: Dict) -> None:
 
 
 def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_path: Path) -> None:
-    """Whoever had read further than the backup is told so, and others pass over the gap."""
+    """After a restore, lost entries' numbers are not used again. A follower that had read such an entry gets
+    `HistoryLost`, and others skip the gap."""
     stream = d.stream("s/", keep=2)
     stream.append("a")
     whole.backup(tmp_path / "backup")
@@ -280,7 +405,7 @@ def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_p
 
 
 def test_a_closed_follower_ends(d: Dict) -> None:
-    """Its iteration stops, also while it waits in another thread."""
+    """When a follower is closed, its iteration stops, even if another thread is waiting in it."""
     stream = d.stream("s/")
     stream.append("x")
     entries = stream.follow(after=0)
@@ -294,8 +419,7 @@ def test_a_closed_follower_ends(d: Dict) -> None:
 
 
 def test_imported_entries_are_counted_at_once(d: Dict) -> None:
-    """Keys that were copied from elsewhere are a stream, or the jobs of a queue; from the first use on only one of
-    them."""
+    """Keys that were copied from elsewhere can be used as a stream or as a queue. The first use decides which."""
     for prefix in ("s/", "q/"):
         d.update({f"{prefix}{number:016}": number for number in (3, 4)})
     assert (len(d.queue("q/")), d.stream("s/").last, len(d.stream("s/"))) == (2, 4, 2)
@@ -305,8 +429,31 @@ def test_imported_entries_are_counted_at_once(d: Dict) -> None:
     assert len(d.stream("s/")) == 3
 
 
+def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower looks up each imported entry by its key, without searching all entries for the last one."""
+    d.update({f"s/{number:016}": number for number in (1, 2, 3)})
+    with d.stream("s/").follow(after=0) as entries:
+        with monkeypatch.context() as patch:
+            patch.setattr(streams, "entries_of", Mock(side_effect=AssertionError))
+            assert [next(entries).value for _ in range(3)] == [1, 2, 3]
+        assert entries.next(timeout=0) is None
+
+
+def test_numbers_that_an_import_skips_are_not_missed(d: Dict) -> None:
+    """If imported entries have gaps between their numbers, a follower continues after the gap. This also applies to one
+    that has not read any entry yet, and to entries that are not a stream yet."""
+    stream = d.stream("s/")
+    stream.append("first")
+    with stream.follow() as entries:
+        for prefix in ("s/", "imported/"):
+            d.update({f"{prefix}{number:016}": number for number in (5, 9)})
+        assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == [5, 9, None]
+    with d.stream("imported/").follow(after=0) as entries:
+        assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == [5, 9, None]
+
+
 def test_entries_that_are_imported_later(d: Dict) -> None:
-    """Workers and followers that were there before an import get what it brings."""
+    """Workers and followers that are already there get what is imported later."""
     jobs, audit = d.queue("q/"), d.stream("s/")
     with pytest.raises(queue.Empty):
         jobs.get(timeout=0.1)
@@ -324,7 +471,7 @@ def test_entries_that_are_imported_later(d: Dict) -> None:
 
 
 def test_coroutines_have_the_same(d: Dict) -> None:
-    """Jobs, results in transactions, and followers; who is cancelled while waiting takes no job."""
+    """Queues, streams and `job.done` in transactions work for coroutines, too. A cancelled `get` takes no job."""
 
     async def main() -> None:
         a = d.aio

@@ -1,4 +1,4 @@
-"""Streams and queues as a pure function of the log, against a plain model."""
+"""Streams and queues in the state machine, compared with a simple model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TTL = 50_000
 
 
 class Model:
-    """What a queue is to do, without any cleverness: each question is answered by looking through everything."""
+    """A queue without any optimizations: it searches all jobs for every answer."""
 
     def __init__(self) -> None:
         self.now = self.last = 0
@@ -126,8 +126,8 @@ STEPS = st.one_of(
 @settings(max_examples=300, deadline=None)
 @given(steps=st.lists(STEPS, max_size=40))
 def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
-    """Jobs go by priority and number to those who wait, come back with their worker's lease, rest, and are done once;
-    a machine that was loaded goes on in the same way."""
+    """Jobs are granted to waiting requests by priority and number. They are given back when their worker's lease ends,
+    can be delayed, and are finished once. A state machine that was saved and loaded behaves in the same way."""
     log, model = Log(), Model()
     for lease in LEASES:
         log.perform(cmd.OpenLease(lease, TTL))
@@ -172,7 +172,7 @@ def _answer(log: Log, kind: str, given_: list[Any]) -> object:
 
 
 def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:
-    """Numbers go on after entries were removed, by `keep`, by hand or all at once, and after a restart."""
+    """Numbers go on after entries were removed, by `keep` or all at once, and after a restart."""
     log = Log()
 
     def append(keep: int | None = None) -> cmd.Result:
@@ -189,8 +189,8 @@ def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:
 
 
 def test_gaps_between_imported_entries_do_not_count() -> None:
-    """`keep` counts entries, not numbers. What a program has numbered by time is left alone: to go through all these
-    numbers would stop every node."""
+    """`keep` counts entries, not numbers. If a program has numbered its entries by time, they are kept: searching all
+    numbers in between would block every node."""
     for numbers, kept in (([7, 2**20], 3), ([10**14 + 10**6 * n for n in range(150)], 151)):
         log = Log()
         for number in numbers:
@@ -203,8 +203,22 @@ def test_gaps_between_imported_entries_do_not_count() -> None:
         assert len(log.map) == (3 if kept == 3 else kept - 1 + 3)
 
 
+def test_only_keys_that_are_new_since_a_revision_are_searched() -> None:
+    """If no key had the prefix at a certain revision, all later entries are still found, whatever else has changed."""
+    log = Log()
+    for key in ("a", "b", "c"):
+        log.perform(cmd.Put(encode_key(key), encode(0)))
+    seen = log.machine.revision
+    for key in (key_of("p/", 1), "b", key_of("p/", 2), "c", "d"):
+        log.perform(cmd.Put(encode_key(key), encode(0)))
+    log.perform(cmd.AdoptEntries("p/", True, seen))
+    assert log.machine.coordination.queues.count("p/") == 2
+    log.perform(cmd.AdoptEntries("q/", True, log.machine.revision))
+    assert log.machine.coordination.queues.count("q/") == 0
+
+
 def test_entries_that_were_imported_are_taken_over() -> None:
-    """Numbers go on above them, and those of a queue are jobs."""
+    """Imported entries become entries of the stream or jobs of the queue, and new ones get higher numbers."""
     for kind in ("stream", "queue"):
         log = Log()
         for number in (7, 12):

@@ -1,4 +1,4 @@
-"""What proves that the process which led has ended, and what follows from it, as tables."""
+"""How a node detects that the leader's process has ended, and what it does then, as tables."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from replidict.raft.state import Role
 from tests.raft_parts import OPTIONS, TIMEOUT, Parts, a_node
 
 Seen = tuple[str, ...]
-"""What befell the connections with the others: "closed b", "refused b", "connected b", or "led by b"; "closed b?" where
-b may hold a lease."""
+"""Events on the connections to other nodes: "closed b", "refused b", "connected b" or "led by b". In "closed b?", b may
+hold a lease."""
 
 
 def see(a: Parts, *seen: str) -> None:
@@ -32,26 +32,27 @@ def see(a: Parts, *seen: str) -> None:
     ("seen", "dead"),
     [
         (("closed b", "refused b"), True),
-        # One half is none: its process may live, and have closed this one connection, or nobody may answer for long.
+        # One event is not enough: a running process can close a single connection, and a peer may refuse connections
+        # for a long time.
         (("closed b",), False),
         (("refused b",), False),
         (("refused b", "closed b"), False),
-        # About another member than the leader.
+        # The events concern another member than the leader.
         (("closed c", "refused c"), False),
         (("closed b", "refused c"), False),
-        # It may read under a lease: its voters have promised their silence for a time.
+        # The leader may hold a lease, for which its voters have promised not to vote for a while.
         (("closed b?", "refused b"), False),
-        # It is connected again.
+        # The leader has connected again.
         (("closed b", "connected b", "refused b"), False),
-        # Another one leads meanwhile, or the same one in a later term.
+        # Meanwhile there is another leader, or the same one in a later term.
         (("closed b", "led by c", "refused b"), False),
         (("closed b", "led by c", "led by b", "refused b"), False),
         (("closed b", "led by b", "refused b"), False),
     ],
 )
 def test_evidence(seen: Seen, dead: bool) -> None:
-    """The present leader's process has ended when it has closed its connection and a later call was refused, if it
-    reads under no lease; only then is it given up before its election timeout is over."""
+    """The leader's process has ended if it closed its connection and a later one was refused, unless it may hold a
+    lease. Only then does a follower act before the election timeout."""
     with a_node("11", term=5) as a:
         see(a, "led by b", *seen)
         term = a.state.term
@@ -63,7 +64,7 @@ def test_evidence(seen: Seen, dead: bool) -> None:
 
 @pytest.mark.parametrize(("seen", "probed"), [("closed b", ["b"]), ("closed b?", []), ("closed c", [])])
 def test_who_is_probed(seen: str, probed: list[str]) -> None:
-    """Only a leader whose end would say something is called when it has closed its connection."""
+    """When a node closes its connection, it is probed only if it is the leader and can't hold a lease."""
     with a_node("11", term=5) as a:
         see(a, "led by b", seen)
         assert a.network.probed == probed
@@ -72,7 +73,8 @@ def test_who_is_probed(seen: str, probed: list[str]) -> None:
 @pytest.mark.parametrize("pre", [True, False])
 @pytest.mark.parametrize(("seen", "granted"), [((), False), (("closed b",), False), (("closed b", "refused b"), True)])
 def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: bool) -> None:
-    """A candidate that asks before the time gets the vote, or the promise of one, of who has seen the leader end."""
+    """If a candidate asks before the election timeout, only a voter that has seen the leader's crash itself grants the
+    vote or pre-vote."""
     with a_node("11", term=5) as a:
         see(a, "led by b", *seen)
         asked = 7
@@ -83,7 +85,8 @@ def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: 
 
 
 def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
-    """Two that have seen the same and stood at once would split the votes of three."""
+    """A node that has granted a pre-vote waits before it becomes a candidate. Otherwise two nodes that saw the same
+    crash could split the votes."""
     with a_node("11", term=5) as a:
         see(a, "led by b", "closed b", "refused b")
         a.hear(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
@@ -97,8 +100,8 @@ def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
 
 @pytest.mark.parametrize(("dead_for", "waits"), [(0.0, OPTIONS.heartbeat), (1.0, TIMEOUT)])
 def test_a_split_vote_is_soon_repeated(dead_for: float, waits: float) -> None:
-    """Who has seen the leader end and was not elected asks again after a heartbeat or two, but after an election
-    timeout in vain it waits as long as ever: votes may take that long here."""
+    """A node that has seen the leader's crash, but was not elected, tries again after one or two heartbeat intervals.
+    After an election timeout without success it waits as long as usual, because votes may take that long here."""
     with a_node("11", term=5) as a:
         see(a, "led by b", "closed b", "refused b")
         a.now += dead_for * TIMEOUT
@@ -107,8 +110,8 @@ def test_a_split_vote_is_soon_repeated(dead_for: float, waits: float) -> None:
 
 
 def test_who_is_heard_again_leads_as_before() -> None:
-    """Evidence was wrong, as a firewall can make it look: whoever was called dead and speaks is followed, and waited
-    for."""
+    """If a leader that seemed to have crashed is heard from, it is followed as before. A firewall can cause such an
+    error."""
     with a_node("11", term=5) as a:
         see(a, "led by b", "closed b", "refused b")
         a.elections.follow(a.peer("b"), 6)

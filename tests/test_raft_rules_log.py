@@ -1,11 +1,11 @@
-"""How a log is brought into line, and what is committed, as tables (Raft 5.3, 5.4.2, figures 2, 7 and 8)."""
+"""How a follower's log is made equal to the leader's, and what is committed, as tables (Raft 5.3, 5.4.2, figures 2, 7
+and 8)."""
 
 from __future__ import annotations
 
 import pytest
 
 from replidict.errors import StorageError
-from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Propose
 from replidict.raft.replication import Forwarding
@@ -14,25 +14,26 @@ from tests.raft_parts import FIGURE_7, OPTIONS, TIMEOUT, Parts, a_node, entries
 
 
 def appended(term: int, log: str, after: int, commit: int = 0) -> AppendEntries:
-    """What a leader with this log says of the entries behind the first ones."""
+    """Return the message in which a leader with this log sends the entries after the first `after` ones."""
     return AppendEntries(term, after, int(log[after - 1]) if after else 0, commit, entries(log, after))
 
 
 @pytest.mark.parametrize(
     ("log", "term", "leader", "after", "becomes", "success", "match"),
     [
-        # Figure 2, AppendEntries, rule 1: a leader of a term that is over is refused, and told the term.
+        # Figure 2, AppendEntries, rule 1: a leader of an old term is refused, and learns the current term.
         ("11", 5, (4, "1144"), 2, "11", False, 0),
-        # Rule 2: what comes before must be there, and of the same term.
+        # Rule 2: the preceding entry must exist, and have the same term.
         ("11", 1, (1, "1111"), 3, "11", False, 2),
         ("1122", 2, (3, "1133"), 3, "1122", False, 2),
         ("1122", 2, (3, "1133"), 2, "1133", True, 4),
-        # Rule 3: only from the first entry that conflicts; what matches stays, also behind what the message says.
+        # Rule 3: entries are deleted from the first conflict on. Matching ones are kept, and so are those after the
+        # message's last.
         ("1122", 2, (3, "1123"), 1, "1123", True, 4),
         ("11223", 3, (3, "1122"), 1, "11223", True, 4),
         ("1122", 3, (3, "1122"), 4, "1122", True, 4),
         ("1122", 3, (3, "11"), 2, "1122", True, 2),
-        # Rule 4: what is not there is appended.
+        # Rule 4: missing entries are appended.
         ("", 0, (1, "111"), 0, "111", True, 3),
         ("11", 1, (2, "1122"), 2, "1122", True, 4),
         ("11", 1, (2, "1122"), 1, "1122", True, 4),
@@ -41,8 +42,8 @@ def appended(term: int, log: str, after: int, commit: int = 0) -> AppendEntries:
 def test_append_entries(
     log: str, term: int, leader: tuple[int, str], after: int, becomes: str, success: bool, match: int
 ) -> None:
-    """A follower with a log hears the entries behind the first `after` ones of a leader's; what it has acknowledged is
-    on its disk. A refusal says from where on the logs may agree."""
+    """A follower gets the entries after the first `after` ones of a leader's log. What it acknowledges is on its disk.
+    If it refuses, it says where the logs may agree."""
     leads, leaders_log = leader
     with a_node(log, term=term) as a:
         (reply,) = a.hear(a.follower.on_append_entries, "b", appended(leads, leaders_log, after))
@@ -57,14 +58,14 @@ def test_append_entries(
     ("log", "said", "commit", "committed"),
     [
         ("11", appended(1, "1111", 2, commit=3), 0, 3),
-        ("11", appended(1, "1111", 2, commit=9), 0, 4),  # rule 5: no further than what the message verified
+        ("11", appended(1, "1111", 2, commit=9), 0, 4),  # rule 5: no further than the message has verified
         ("1111", appended(1, "11", 2, commit=4), 0, 2),
-        ("1111", appended(1, "1111", 4, commit=1), 3, 3),  # and never back
+        ("1111", appended(1, "1111", 4, commit=1), 3, 3),  # the commit index never goes back
         ("1122", appended(3, "1133", 3, commit=4), 1, 1),
     ],
 )
 def test_commit_index_of_a_follower(log: str, said: AppendEntries, commit: int, committed: int) -> None:
-    """A follower takes as committed what the leader says, as far as its log is known to agree (figure 2, rule 5)."""
+    """A follower adopts the leader's commit index, but only as far as its log is known to match (figure 2, rule 5)."""
     with a_node(log, committed=commit) as a:
         a.hear(a.follower.on_append_entries, "b", said)
         assert a.state.commit_index == committed
@@ -72,7 +73,7 @@ def test_commit_index_of_a_follower(log: str, said: AppendEntries, commit: int, 
 
 @pytest.mark.parametrize(("sender", "term", "committed"), [("b", 3, 2), ("c", 3, 0), ("b", 2, 0), ("b", 4, 0)])
 def test_commit_to(sender: str, term: int, committed: int) -> None:
-    """Only the leader of the present term moves the commit index, up to what it has verified in that term."""
+    """Only the leader of the current term advances the commit index, up to what it has verified in that term."""
     with a_node("1111", term=2) as a:
         a.hear(a.follower.on_append_entries, "b", appended(3, "11", 2))
         a.hear(a.follower.on_commit_to, sender, CommitTo(term, 4))
@@ -80,7 +81,7 @@ def test_commit_to(sender: str, term: int, committed: int) -> None:
 
 
 def test_what_is_committed_is_not_cut_off() -> None:
-    """A leader whose log differs where this node's is committed shows that data is lost: the node stops."""
+    """If the leader's log differs from this node's in a committed entry, data was lost, and the node stops."""
     with a_node("1122", committed=3) as a:
         with pytest.raises(StorageError, match="differs from entry 3 on, which is committed here up to 3"):
             a.hear(a.follower.on_append_entries, "b", appended(3, "1133", 2))
@@ -88,7 +89,7 @@ def test_what_is_committed_is_not_cut_off() -> None:
 
 
 def test_two_leaders_of_a_term_stop_each_other() -> None:
-    """That another node leads the term that this one leads can't be: one has lost its vote."""
+    """If another node leads the same term as this one, a voter has lost its vote, and the node stops."""
     with a_node("11") as a:
         a.lead()
         with pytest.raises(StorageError, match="b:1 leads term 2, and so does this node"):
@@ -96,7 +97,7 @@ def test_two_leaders_of_a_term_stop_each_other() -> None:
 
 
 def bring_into_line(leader: Parts, follower: Parts) -> None:
-    """Carry messages until the follower has all of the leader's log."""
+    """Deliver messages until the follower has the leader's whole log."""
     messages = 0
     while follower.terms != leader.terms or leader.peer("b").match_index < len(leader.terms):
         messages += 1
@@ -113,8 +114,8 @@ def bring_into_line(leader: Parts, follower: Parts) -> None:
 
 @pytest.mark.parametrize("log", ["111445566", "1114", "11144556666", "111445566677", "1114444", "11122233333"])
 def test_figure_7(log: str) -> None:
-    """Whatever the followers (a) to (f) lack or have too much of, the leader of term 8 brings their logs into line, and
-    needs no more messages than there are terms and one for what is missing."""
+    """Whatever the followers (a) to (f) lack or have in addition, the leader of term 8 makes their logs equal to its
+    own. That takes no more than one message per term, and one for the missing entries."""
     with (
         a_node(FIGURE_7, term=7) as leader,
         a_node(log, term=7) as follower,
@@ -125,8 +126,8 @@ def test_figure_7(log: str) -> None:
 
 
 def test_a_follower_that_lost_what_it_acknowledged_gets_it_again(caplog: pytest.LogCaptureFixture) -> None:
-    """A power cut may take the last entries from a member with durability="process": it catches up, though the same
-    node leads, and that node's log says so."""
+    """With durability="process", a member can lose its last entries in a power failure. It gets them again, even if the
+    leader is still the same, and the leader logs that."""
     with a_node(FIGURE_7, term=7) as leader:
         leader.lead()
         for log in (FIGURE_7, FIGURE_7[:4]):
@@ -140,12 +141,12 @@ def test_a_follower_that_lost_what_it_acknowledged_gets_it_again(caplog: pytest.
     ("reply", "counts"),
     [
         (AppendReply(3, True, 3), 3),
-        (AppendReply(2, True, 3), 0),  # of an earlier term: its follower may have cut that off since
+        (AppendReply(2, True, 3), 0),  # from an earlier term: the follower may have deleted the entries since
         (AppendReply(3, False, 3), 0),
     ],
 )
 def test_append_reply(reply: AppendReply, counts: int) -> None:
-    """An acknowledgement counts in its own term only, and a refusal never."""
+    """An acknowledgement counts only in its own term, and a refusal never counts."""
     with a_node("112") as a:
         a.lead()
         a.hear(a.replication.on_append_reply, "b", reply)
@@ -153,7 +154,8 @@ def test_append_reply(reply: AppendReply, counts: int) -> None:
 
 
 def test_an_append_reply_of_a_higher_term_deposes() -> None:
-    """Figure 2, rules for all servers, on a leader; what only a leader knows is forgotten."""
+    """A leader that learns of a higher term becomes a follower (figure 2, rules for all servers), and forgets which
+    rounds were confirmed."""
     with a_node("112") as a:
         a.lead()
         a.hear(a.replication.on_append_reply, "b", AppendReply(9, False, 0))
@@ -162,7 +164,8 @@ def test_an_append_reply_of_a_higher_term_deposes() -> None:
 
 
 def test_an_acknowledgement_of_what_there_is_not_stops_the_leader() -> None:
-    """A follower that holds more than the leader's log shows that one of the two has lost data."""
+    """If a follower acknowledges entries that the leader doesn't have, one of them has lost data, and the leader
+    stops."""
     with a_node("112") as a:
         a.lead()
         with pytest.raises(StorageError, match="acknowledges entry 9, but this leader's log ends at 4"):
@@ -172,20 +175,22 @@ def test_an_acknowledgement_of_what_there_is_not_stops_the_leader() -> None:
 @pytest.mark.parametrize(
     ("log", "durable", "match", "committed"),
     [
-        # The leader of five stands in the next term, whose first entry is the last one of its log.
+        # The node leads the next term, so its log ends with the first entry of that term.
         ("12", 3, {"b": 3, "c": 3}, 3),
         ("12", 3, {"b": 3}, 0),  # no majority
         ("12", 2, {"b": 3, "c": 3}, 0),  # the leader counts itself only up to its own disk
-        ("12", 2, {"b": 3, "c": 3, "d": 3}, 3),  # and need not
+        ("12", 2, {"b": 3, "c": 3, "d": 3}, 3),  # a majority without the leader is enough
         ("12", 3, {"b": 3, "c": 2}, 0),
-        # Figure 8, (c): entry 2 is on a majority, but of an earlier term; (e): with one of the own term it is safe.
+        # Figure 8, (c): entry 2 is on a majority, but of an earlier term. (e): it is committed with one of the leader's
+        # own term.
         ("12", 3, {"b": 2, "c": 2}, 0),
         ("12", 3, {"b": 2, "c": 2, "d": 2, "e": 2}, 0),
         ("12", 3, {"b": 3, "c": 3, "d": 2, "e": 2}, 3),
     ],
 )
 def test_commit_rule(log: str, durable: int, match: dict[str, int], committed: int) -> None:
-    """A leader commits an entry of its own term that is on the disks of a majority, and with it all before (5.4.2)."""
+    """When an entry of the leader's own term is on the disks of a majority, it is committed, with all before it
+    (5.4.2)."""
     with a_node(log, voters="abcde") as a:
         a.lead()
         if durable == 3:
@@ -197,8 +202,8 @@ def test_commit_rule(log: str, durable: int, match: dict[str, int], committed: i
 
 
 def test_rounds_in_turn() -> None:
-    """Who answers a round has answered all before it; one that was never begun is not counted; what was answered in an
-    earlier leadership counts no more."""
+    """A node that answers a round has also answered all earlier ones. Answers to rounds that never began, or from an
+    earlier leadership, don't count."""
     with a_node(voters="abcde") as a:
         rounds = QuorumRounds(a.state)
         times = {rounds.begin(float(time)): float(time) for time in (10, 20, 30)}
@@ -218,8 +223,8 @@ def test_rounds_in_turn() -> None:
 
 
 def test_heartbeats_keep_the_leader_in_office() -> None:
-    """An idle leader sends each follower an empty AppendEntries a heartbeat, and knows from the answers since when it
-    was followed."""
+    """An idle leader sends each follower an empty `AppendEntries` once per heartbeat interval. From the answers it
+    knows when a majority last followed it."""
     with a_node("1") as a:
         a.lead()
         a.outbox.commit_and_send()
@@ -240,7 +245,8 @@ def test_heartbeats_keep_the_leader_in_office() -> None:
 
 @pytest.mark.parametrize("attentive", [False, True])
 def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
-    """A follower where a watcher or a lock waits says so, and is told of a commit at once; others a little later."""
+    """A follower says whether a watcher or a lock request is waiting there. If so, the leader tells it of a commit at
+    once."""
     with a_node("1") as a:
         a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
         a.state.attentive = lambda: attentive
@@ -259,16 +265,17 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
 
 
 def test_a_command_too_large_for_a_message_is_not_appended() -> None:
-    """The leader could never send it, nor what follows it. An empty batch of the same number takes its place, whether
-    the command comes from a follower or from a process that is attached to this node."""
+    """A command that is too large for a message could never be sent, nor anything after it. An empty batch with the
+    same number takes its place, whether a follower or this node proposed the command."""
     large = cmd.encode(cmd.Batch(7, 3, 2, [cmd.Put(b"k", bytes(OPTIONS.max_frame_bytes - 200))]))
     small = cmd.encode(cmd.Batch(7, 3, 2, [cmd.Put(b"k", b"v")]))
+    no_session = cmd.encode(cmd.OpenSession(bytes(OPTIONS.max_frame_bytes)))
     with a_node("11", term=1) as a:
         a.lead()
         proposed: list[bytes] = []
-        forwarding = Forwarding(a.state, a.outbox, a.elections, LogThrottle("a"), proposed.append)
-        for command in (small, large):
+        forwarding = Forwarding(a.state, a.outbox, a.elections, proposed.append)
+        for command in (small, large, no_session):
             forwarding.send(command)
             forwarding.on_propose(a.peer("b"), Propose(a.state.term, command))
     empty = cmd.encode(cmd.Batch(7, 3, 2, []))
-    assert proposed == [small, small, empty, empty]
+    assert proposed == [small, small, empty, empty, cmd.NO_OP, cmd.NO_OP]

@@ -1,4 +1,4 @@
-"""What becomes of a change of the members, as tables (thesis 4.1, 4.2)."""
+"""How membership changes are refused, made and answered, as tables (thesis 4.1, 4.2)."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def entry(index: int, voters: str, learners: str = "") -> Entry:
 
 @contextmanager
 def a_leader(*, voters: str = "abc", away: str = "", committed: bool = True) -> Iterator[Parts]:
-    """Node `a` leads term 2, and has heard of all but those that are away; the first entry of its term is committed."""
+    """Node `a` leads term 2, and has heard from all members that are not `away`. The first entry of its term is
+    committed, unless `committed` is false."""
     with a_node("11", voters=voters) as a:
         a.lead()
         a.outbox.commit_and_send()
@@ -51,7 +52,7 @@ def a_leader(*, voters: str = "abc", away: str = "", committed: bool = True) -> 
 
 
 def ask(a: Parts, change: Change) -> list[tuple[str, str]]:
-    """Ask for a change; what was answered so far."""
+    """Ask for a change, and return the list to which its answer is added."""
     said: list[tuple[str, str]] = []
     a.reconfiguration.ask(change, lambda verdict, why: said.append((verdict, why)))
     return said
@@ -72,7 +73,8 @@ def ask(a: Parts, change: Change) -> list[tuple[str, str]]:
     ],
 )
 def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: str) -> None:
-    """What is so already is done; what can't be is refused, in words; nothing joins the log."""
+    """If nothing needs to change, the answer is "done". If the change is impossible, or has to wait, the answer says
+    why. Nothing is appended to the log."""
     with a_leader() as a:
         a.state.store.pin("b:1", "id of b")
         ((said, text),) = ask(a, change)
@@ -83,13 +85,13 @@ def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: st
 @pytest.mark.parametrize(
     ("change", "voters", "learners"),
     [
-        (AddMember("d:1", True), "abc", "d"),  # 4.2.1: a learner first
+        (AddMember("d:1", True), "abc", "d"),  # 4.2.1: a new voter begins as a learner
         (AddMember("d:1", False), "abc", "d"),
         (RemoveMember("c:1"), "ab", ""),
     ],
 )
 def test_a_change_is_in_force_at_once_and_done_when_committed(change: Change, voters: str, learners: str) -> None:
-    """A configuration is in force as soon as it is in the log (4.1); who asked hears of it when it is committed."""
+    """A configuration is in force as soon as it is in the log (4.1). The caller is answered when it is committed."""
     with a_leader() as a:
         said = ask(a, change)
         now = members(4, voters, learners)
@@ -105,7 +107,7 @@ def test_a_change_is_in_force_at_once_and_done_when_committed(change: Change, vo
 
 
 def test_one_change_at_a_time() -> None:
-    """The next change waits until the last one is committed and applied (4.1)."""
+    """The next change has to wait until the previous one is committed and applied (4.1)."""
     with a_leader() as a:
         ask(a, AddMember("d:1", True))
         assert ask(a, AddMember("e:1", True)) == [("later", "another membership change is in progress")]
@@ -117,7 +119,8 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
-    """A new leader may not know of a change that is under way (the correction of July 2015 to 4.1)."""
+    """A new leader refuses changes at first, because it may not know of one in progress (correction of July 2015 to
+    4.1)."""
     with a_leader(committed=False) as a:
         assert ask(a, AddMember("d:1", True)) == [("later", "the leader has only just been elected")]
 
@@ -125,15 +128,15 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
 @pytest.mark.parametrize(
     ("voters", "away", "change", "verdict"),
     [
-        ("abc", "c", RemoveMember("c:1"), None),  # who is lost goes
+        ("abc", "c", RemoveMember("c:1"), None),  # a lost member can be removed
         ("abcd", "d", RemoveMember("c:1"), None),
-        ("abcde", "de", RemoveMember("c:1"), "later"),  # two of four that would be left are out of reach
+        ("abcde", "de", RemoveMember("c:1"), "later"),  # two of the remaining four can't be reached
         ("abcde", "de", RemoveMember("e:1"), None),
         ("abcde", "de", RemoveMember("c:1", force=True), None),
     ],
 )
 def test_a_majority_stays_within_reach(voters: str, away: str, change: RemoveMember, verdict: str | None) -> None:
-    """No voter goes whose removal would leave no majority within reach, unless it is forced."""
+    """A voter can be removed only if a majority of the remaining ones can be reached, unless the removal is forced."""
     with a_leader(voters=voters, away=away) as a:
         said = [verdict for verdict, _ in ask(a, change)]
         assert said == ([] if verdict is None else [verdict])
@@ -145,11 +148,11 @@ def test_a_majority_stays_within_reach(voters: str, away: str, change: RemoveMem
         (True, MAX_PROMOTION_LAG, True, True),
         (True, MAX_PROMOTION_LAG + 1, True, False),
         (True, 0, False, False),
-        (False, 0, True, False),  # who joined without a vote never gets one
+        (False, 0, True, False),  # a node that joined with voter=False is never promoted
     ],
 )
 def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, promoted: bool) -> None:
-    """The leader makes a voter of a learner that is connected and has nearly all that is committed (4.2.1)."""
+    """The leader promotes a learner that is connected and has nearly all committed entries (4.2.1)."""
     with a_leader() as a:
         ask(a, AddMember("d:1", voter))
         for _ in range(2 * MAX_PROMOTION_LAG):
@@ -167,7 +170,7 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, promot
 
 
 def test_a_change_of_a_leader_that_is_deposed_is_lost() -> None:
-    """A change that was in the log of a deposed leader may be done or not: to ask again is safe."""
+    """If the leader is deposed, its last change may or may not be made. The caller can safely ask again."""
     with a_leader() as a:
         said = ask(a, AddMember("d:1", True))
         a.elections.see_term(9)
@@ -176,7 +179,8 @@ def test_a_change_of_a_leader_that_is_deposed_is_lost() -> None:
 
 
 def test_a_follower_asks_the_leader() -> None:
-    """A change, and how far everybody is, is asked of the leader; each answer comes once, or is lost with it."""
+    """A follower asks the leader for changes, and for the progress of all members. Each request is answered once, or
+    fails when the leader is lost."""
     with a_node(term=5) as a:
         assert ask(a, AddMember("d:1", True)) == [("later", "no leader could be reached")]
         a.elections.follow(a.peer("b"), 5)
@@ -186,16 +190,17 @@ def test_a_follower_asks_the_leader() -> None:
         first, second, third = a.said("b")
         assert isinstance(first, ChangeRequest) and first.change == AddMember("d:1", True)
         assert isinstance(second, ChangeRequest) and isinstance(third, MembersRequest)
-        a.hear(a.reconfiguration.on_change_reply, "b", ChangeReply(5, first.request_id, "done", ""))
-        a.hear(a.reconfiguration.on_members_reply, "b", MembersReply(5, third.request_id, {"a:1": (3, 0.0)}))
-        assert (said, progress, lost) == ([("done", "")], [{"a:1": (3, 0.0, None)}], [])
+        a.hear(a.outbox.on_reply, "b", ChangeReply(5, first.request_id, "done", ""))
+        reply = MembersReply(5, third.request_id, {"a:1": (3, 0.0)})
+        a.hear(a.outbox.on_reply, "b", reply)
+        assert (said, progress, lost) == ([("done", "")], [reply], [])
         a.peer("b").connections += 1
-        a.reconfiguration.tick()
+        a.outbox.take_lost()
         assert lost == [("lost", "the leader was lost")]
 
 
 def test_a_follower_is_asked() -> None:
-    """A node that does not lead says so at once."""
+    """A node that is not the leader says so at once."""
     with a_node(term=5) as a:
         request = ChangeRequest(5, 7, AddMember("d:1", True))
         said = a.hear(a.reconfiguration.on_change_request, "b", request)
@@ -207,11 +212,9 @@ def test_a_follower_is_asked() -> None:
 
 
 def test_configurations_in_a_log() -> None:
-    """The last configuration in the log is in force; whom an uncommitted one lets go is listened to; one that is cut
-    off is taken back; what is applied is forgotten."""
-    known = Configurations.of_log(
-        members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")]
-    )
+    """The last configuration in the log is in force. Members that it removes are still heard until it is committed. If
+    it is truncated, the previous one is in force again."""
+    known = Configurations(members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")])
     assert known.current == members(5, "ab", "d")
     assert known.heard == {"a:1", "b:1", "c:1", "d:1"}
     assert known.committed(4) == members(3, "abc", "d")
@@ -224,8 +227,9 @@ def test_configurations_in_a_log() -> None:
 
 
 def test_a_committed_configuration_is_adopted() -> None:
-    """What others know to be committed is true, if it is later than what is known here to be."""
-    known = Configurations.of_log(members(3, "abc"), [entry(5, "abcd"), entry(9, "abcde")])
+    """A configuration that other nodes know to be committed is adopted, if it is later than the last one that this node
+    knows to be committed."""
+    known = Configurations(members(3, "abc"), [entry(5, "abcd"), entry(9, "abcde")])
     assert not known.adopt(members(2, "ab"), 4)
     assert known.adopt(members(7, "bcd"), 4)
     assert known.committed(4) == members(7, "bcd") and known.current == members(9, "abcde")
@@ -239,5 +243,5 @@ def test_a_committed_configuration_is_adopted() -> None:
     ],
 )  # fmt: skip
 def test_is_majority(voters: str, learners: str, said: str, majority: bool) -> None:
-    """More than half of the voters; nobody else counts."""
+    """A majority is more than half of the voters. Other nodes don't count."""
     assert members(1, voters, learners).is_majority(map(address, said)) == majority

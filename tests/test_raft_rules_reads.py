@@ -1,4 +1,5 @@
-"""When a leader may answer a read, and who asks it, as tables (thesis 6.4; 3.10 for the transfer)."""
+"""When a leader may answer a read, and how a follower asks it, as tables (thesis 6.4; 3.10 for leadership
+transfers)."""
 
 from __future__ import annotations
 
@@ -14,7 +15,6 @@ from replidict.protocol.peer_messages import (
     ReadIndexRequest,
     TimeoutNow,
 )
-from replidict.raft.outbox import LeaderCalls
 from replidict.raft.read_index import PATIENCE
 from tests.raft_parts import TIMEOUT, Parts, a_node
 
@@ -22,7 +22,8 @@ Answers = list[int | None]
 
 
 def leading(a: Parts, committed: bool = True) -> None:
-    """Have a node lead, with the entry of its own term on the disk of a majority, and committed."""
+    """Make the node a leader with the first entry of its term on its disk. The entry is committed, unless `committed`
+    is false."""
     a.lead()
     a.outbox.commit_and_send()
     if committed:
@@ -32,7 +33,7 @@ def leading(a: Parts, committed: bool = True) -> None:
 
 
 def read(a: Parts) -> Answers:
-    """Ask for a read index; what was answered so far."""
+    """Ask for a read index, and return the list to which the answer is added."""
     answers: Answers = []
     a.read_index.ask(answers.append)
     a.read_index.tick()
@@ -40,8 +41,8 @@ def read(a: Parts) -> Answers:
 
 
 def test_a_round_for_each_read() -> None:
-    """The leader answers with its commit index once a majority has confirmed a round begun after the read arrived; one
-    round serves all that came before it (6.4, steps 2 and 3)."""
+    """The leader answers with its commit index once a majority has confirmed a round that began after the read arrived.
+    One round serves all reads that arrived before it (6.4, steps 2 and 3)."""
     with a_node("11") as a:
         leading(a)
         first: Answers = []
@@ -56,7 +57,7 @@ def test_a_round_for_each_read() -> None:
 
 
 def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
-    """A new leader does not know yet what is committed, and says that it can't answer (6.4, step 1)."""
+    """A new leader doesn't know yet what is committed, so it can't answer (6.4, step 1)."""
     with a_node("11") as a:
         leading(a, committed=False)
         assert read(a) == [None]
@@ -67,12 +68,12 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
     [
         (LeaderConfirmed(2, 1), [3]),
         (LeaderConfirmed(2, 2), []),  # a round that was never begun
-        (LeaderConfirmed(1, 1), []),  # of an earlier term
+        (LeaderConfirmed(1, 1), []),  # from an earlier term
         (LeaderConfirmed(9, 1), [None]),  # there is, or was, another leader
     ],
 )
 def test_leader_confirmed(said: LeaderConfirmed, answers: Answers) -> None:
-    """Only who answers the round in the leader's own term confirms it; a higher term fails what waits."""
+    """Only an answer in the leader's own term confirms the round. If the term is higher, waiting reads fail."""
     with a_node("11") as a:
         leading(a)
         waiting = read(a)
@@ -82,7 +83,8 @@ def test_leader_confirmed(said: LeaderConfirmed, answers: Answers) -> None:
 
 
 def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
-    """What was sent may be lost with a connection: every heartbeat asks again whoever has not answered."""
+    """Messages can be lost with a connection, so the round is sent again every heartbeat interval to nodes that have
+    not answered."""
     with a_node("11", voters="abcde") as a:
         leading(a)
         read(a)
@@ -96,8 +98,8 @@ def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
 
 
 def test_the_quickest_are_asked_first() -> None:
-    """A round goes to those who confirmed the last one. The others are asked when these are late, and once a heartbeat,
-    so that a slow member is not waited for, and a quicker one is found."""
+    """A round goes to the nodes that confirmed the last one. The others are asked if these are late, and once per
+    heartbeat interval. So the leader does not wait for a slow node, and notices a quicker one."""
     with a_node("11") as a:
         leading(a)
 
@@ -131,7 +133,7 @@ def test_the_quickest_are_asked_first() -> None:
 
 
 def test_nobody_is_asked_when_nobody_waits() -> None:
-    """A leader that steps down has no more rounds to send, and does not wake for them."""
+    """When a leader steps down, its waiting reads fail, and no further round is due."""
     with a_node("11") as a:
         leading(a)
         waiting = read(a)
@@ -147,24 +149,31 @@ def test_nobody_is_asked_when_nobody_waits() -> None:
     [(4, LeaderConfirmed(5, 7), None), (5, LeaderConfirmed(5, 7), "b:1"), (6, LeaderConfirmed(6, 7), "b:1")],
 )
 def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None) -> None:
-    """A follower says which term it knows, which is on its disk by then; a higher one makes it a follower of that."""
+    """A follower answers with its term, which is on its disk by then. If the leader's term is higher, the node follows
+    it."""
     with a_node("11", term=5) as a:
         assert a.hear(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7)) == [answered]
         assert (a.state.leader, a.state.store.term) == (leader, answered.term)
 
 
 @pytest.mark.parametrize(
-    ("after", "transfer", "answers"),
+    ("after", "shortest", "transfer", "answers"),
     [
-        (0.89, False, [3]),
-        (0.91, False, []),  # a lease is shorter than the silence of those who gave it, by what clocks may differ
-        (0.0, True, []),  # whoever was told to stand need not wait for the lease to end
+        (0.89, 1.0, False, [3]),
+        (0.91, 1.0, False, []),  # a lease is shorter than an election timeout, because clock rates differ
+        (0.44, 0.5, False, [3]),
+        (0.46, 0.5, False, []),  # a voter with a shorter `election_timeout` shortens the lease
+        (0.0, 0.0, False, []),  # a voter of release 0.2.0 doesn't report its timeout
+        (0.89, None, False, [3]),  # a voter that was never connected has promised nothing
+        (0.0, 1.0, True, []),  # a node that was told to start an election does not wait until the lease ends
     ],
 )
-def test_lease(after: float, transfer: bool, answers: Answers) -> None:
-    """For a while after a majority has answered, the leader answers alone (6.4.1)."""
+def test_lease(after: float, shortest: float | None, transfer: bool, answers: Answers) -> None:
+    """For a while after a majority has answered, the leader answers reads without a round (6.4.1)."""
     with a_node("11") as a:
         leading(a)
+        a.peer("c").election_timeout = (shortest or 0.0) * TIMEOUT
+        a.peer("c").connections = int(shortest is not None)
         read(a)
         a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         if transfer:
@@ -177,8 +186,8 @@ def test_lease(after: float, transfer: bool, answers: Answers) -> None:
 
 @pytest.mark.parametrize(("log", "acknowledged", "told"), [("11", 3, True), ("11", 2, False)])
 def test_transfer(log: str, acknowledged: int, told: bool) -> None:
-    """The successor is told to stand once its log is level; commands that come meanwhile wait, and are taken when an
-    election timeout has passed and nobody has taken over (3.10)."""
+    """The new leader is told to start an election once it has the whole log. Commands that arrive meanwhile wait, and
+    are appended if nobody has taken over within an election timeout (3.10)."""
     with a_node(log) as a:
         leading(a, committed=False)
         a.acknowledge(c=acknowledged)
@@ -196,7 +205,7 @@ def test_transfer(log: str, acknowledged: int, told: bool) -> None:
 
 
 def test_transfer_to_nobody() -> None:
-    """A node that is not connected, or is no voter, can't take over; nor can any if a follower is asked."""
+    """A node that is not connected, or not a voter, can't take over. A follower can't transfer leadership."""
     with a_node("11") as a:
         assert not a.transfer.begin("b:1"), "it does not lead"
         leading(a)
@@ -210,23 +219,23 @@ def test_transfer_to_nobody() -> None:
 
 
 def test_a_follower_asks_the_leader() -> None:
-    """A follower's read is answered with what the leader says, whom it was sent to, once."""
+    """A follower's read is answered once, with the reply to its own request from the leader that it asked."""
     with a_node("11", term=5) as a:
         assert read(a) == [None], "there is no leader"
         a.elections.follow(a.peer("b"), 5)
         answers = read(a)
         (question,) = a.said("b")
         assert isinstance(question, ReadIndexRequest)
-        a.hear(a.read_index.on_read_index_reply, "c", ReadIndexReply(5, question.request_id, 1))
-        a.hear(a.read_index.on_read_index_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
+        a.hear(a.outbox.on_reply, "c", ReadIndexReply(5, question.request_id, 1))
+        a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
         assert answers == []
         for _ in range(2):
-            a.hear(a.read_index.on_read_index_reply, "b", ReadIndexReply(5, question.request_id, 2))
+            a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id, 2))
         assert answers == [2]
 
 
 def test_a_follower_is_asked() -> None:
-    """A node that does not lead says so at once."""
+    """A node that is not the leader says so at once."""
     with a_node("11", term=5) as a:
         said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
         assert said == [ReadIndexReply(5, 7, None)]
@@ -234,7 +243,8 @@ def test_a_follower_is_asked() -> None:
 
 @pytest.mark.parametrize(("voters", "term", "answered"), [("abc", 2, True), ("abc", 1, False), ("abcde", 2, False)])
 def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None:
-    """A follower that asks in the leader's term confirms it: of three voters, the two are a majority (rule 3)."""
+    """A follower that asks in the leader's term thereby confirms it: of three voters, these two are a majority (rule
+    3)."""
     with a_node("11", voters=voters) as a:
         leading(a)
         said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
@@ -242,7 +252,8 @@ def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None
 
 
 def test_the_answer_goes_back_by_its_connection() -> None:
-    """The leader answers a follower by the connection of the question, or not at all; a full queue holds it up."""
+    """The leader answers a follower only on the connection of the request. If the send queue is full, it answers
+    later."""
     with a_node("11", voters="abcde") as a:
         leading(a)
         for number, name in enumerate("bbc", 1):
@@ -262,14 +273,14 @@ def test_the_answer_goes_back_by_its_connection() -> None:
 
 @pytest.mark.parametrize("what", ["nothing", "the connection", "a new connection", "the leader", "the member"])
 def test_calls_that_are_lost(what: str) -> None:
-    """A question to the leader is lost with its connection, with the office, or with the member, and then no answer
-    counts any more."""
+    """A request to the leader fails if its connection closes, if there is another leader, or if the leader is removed.
+    A later reply is ignored."""
     with a_node(term=5) as a:
-        calls: LeaderCalls[str] = LeaderCalls(a.state, a.outbox)
-        assert not calls.ask(lambda number: ReadIndexRequest(5, number), "nobody leads")
+        answers: list[object] = []
+        assert not a.outbox.ask_leader(ReadIndexRequest, answers.append), "nobody leads"
         leader = a.peer("b")
         a.elections.follow(leader, 5)
-        assert calls.ask(lambda number: ReadIndexRequest(5, number), "asked")
+        assert a.outbox.ask_leader(ReadIndexRequest, answers.append)
         (question,) = a.said("b")
         assert isinstance(question, ReadIndexRequest)
         match what:
@@ -281,19 +292,25 @@ def test_calls_that_are_lost(what: str) -> None:
                 a.elections.follow(a.peer("c"), 6)
             case "the member":
                 del a.state.peers["b:1"]
-        assert calls.take_lost() == ([] if what == "nothing" else ["asked"])
-        assert calls.answered(leader, question.request_id) == ("asked" if what == "nothing" else None)
-        assert calls.take_lost() == [] and calls.answered(leader, question.request_id) is None
+        a.outbox.take_lost()
+        assert answers == ([] if what == "nothing" else [None])
+        reply = ReadIndexReply(5, question.request_id, 1)
+        for _ in range(2):
+            a.outbox.on_reply(leader, reply)
+            a.outbox.take_lost()
+            assert answers == ([reply] if what == "nothing" else [None])
 
 
 def test_a_full_queue_is_no_question() -> None:
-    """A question that did not go out has no answer to wait for."""
+    """If the send queue is full, the request is not sent, and nobody waits for a reply."""
     with a_node(term=5) as a:
-        calls: LeaderCalls[str] = LeaderCalls(a.state, a.outbox)
+        answers: list[object] = []
         a.elections.follow(a.peer("b"), 5)
         a.network.full = True
-        assert not calls.ask(lambda number: ReadIndexRequest(5, number), "asked")
-        assert calls.take_lost() == []
+        assert not a.outbox.ask_leader(ReadIndexRequest, answers.append)
+        a.peer("b").connected = False
+        a.outbox.take_lost()
+        assert answers == []
 
 
 @pytest.mark.parametrize(
@@ -301,14 +318,14 @@ def test_a_full_queue_is_no_question() -> None:
     [
         (1.0, 0.1, 2, 1.0 - 0.1 * (1 + CLOCK_DRIFT)),
         (1.0, float("inf"), 2, float("-inf")),  # the leader does not know yet what is committed
-        (0.0, 0.1, 2, float("-inf")),  # it has no time stamp of this process yet
-        (9.0, 0.1, 2, float("-inf")),  # this machine's clock began anew
-        (1.0, 0.1, 3, float("-inf")),  # what was committed then is not applied here yet
+        (0.0, 0.1, 2, float("-inf")),  # the leader has no time stamp from this process yet
+        (9.0, 0.1, 2, float("-inf")),  # this machine's clock has started again
+        (1.0, 0.1, 3, float("-inf")),  # something that was committed then is not applied here yet
     ],
 )
 def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
-    """A follower knows on its own clock since when its state is complete: the leader returns its time stamp, and says
-    how long before it knew itself to lead."""
+    """A follower knows until when its copy is complete, by its own clock: the leader returns the follower's time stamp,
+    and says how long before it was confirmed as the leader."""
     with a_node("11", committed=2) as a:
         a.now, a.state.last_applied = 2.0, 2
         a.hear(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
@@ -317,7 +334,7 @@ def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
 
 
 def test_a_former_leader_knows_how_fresh_it_is() -> None:
-    """When a leader steps down, its state is still complete up to the last round that a majority has confirmed."""
+    """When a leader steps down, its copy is still complete up to the last round that a majority has confirmed."""
     with a_node("11") as a:
         leading(a)
         a.now = 5.0
@@ -332,7 +349,8 @@ def test_a_former_leader_knows_how_fresh_it_is() -> None:
 
 
 def test_acknowledgements_become_one() -> None:
-    """What waits for the same commit is acknowledged once, up to the furthest; a higher term meanwhile refuses it."""
+    """Acknowledgements that wait for the same sync are sent as one, with the highest index. If the term has risen
+    meanwhile, the message is a refusal."""
     with a_node() as a:
         b = a.peer("b")
         for reply in (AppendReply(1, True, 3), AppendReply(1, True, 2)):

@@ -1,4 +1,4 @@
-"""Votes and leaders, as tables (Raft 5.2, 5.4.1, figure 2 and 7; thesis 4.2.3, 6.4.1, 9.6)."""
+"""The rules for votes and leaders, as tables (Raft 5.2, 5.4.1, figures 2 and 7; thesis 4.2.3, 6.4.1, 9.6)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from replidict.errors import ReplidictError
-from replidict.logging_thread import LogThrottle
 from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
 from replidict.raft.elections import Superseded
@@ -19,23 +18,23 @@ from tests.raft_parts import FIGURE_7, TIMEOUT, Parts, a_node, address
 @pytest.mark.parametrize(
     ("log", "term", "voted_for", "asked", "last", "granted"),
     [
-        # Figure 2, RequestVote, rule 1: no vote for a term that is over.
+        # Figure 2, RequestVote, rule 1: no vote for a past term.
         ("11", 5, None, 4, "11", False),
         ("11", 5, None, 5, "11", True),
         ("11", 5, None, 6, "11", True),
-        # Rule 2: one vote a term, and the same one again if it is asked for again.
+        # Rule 2: one vote per term. The same candidate gets it again if it asks again.
         ("11", 5, "c", 5, "11", False),
         ("11", 5, "b", 5, "11", True),
         ("11", 5, "a", 5, "11", False),
         ("11", 5, "c", 6, "11", True),
-        # 5.4.1: the later last term is more up to date; of two with the same, the longer log.
+        # 5.4.1: the log with the later last term is more up to date; if these are equal, the longer log.
         ("", 0, None, 1, "", True),
         ("112", 2, None, 3, "11", False),
         ("112", 2, None, 3, "111111", False),
         ("112", 2, None, 3, "112", True),
         ("112", 2, None, 3, "1122", True),
         ("112", 2, None, 3, "13", True),
-        # Figure 7: the followers (a) to (f), asked by the leader.
+        # Figure 7: the leader asks the followers (a) to (f).
         ("111445566", 7, None, 8, FIGURE_7, True),
         ("1114", 7, None, 8, FIGURE_7, True),
         ("11144556666", 7, None, 8, FIGURE_7, False),
@@ -45,8 +44,8 @@ from tests.raft_parts import FIGURE_7, TIMEOUT, Parts, a_node, address
     ],
 )
 def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, last: str, granted: bool) -> None:
-    """A voter with a log, a term and a vote gets or refuses a candidate of a term, whose log is `last`; its term and
-    its vote are on disk when it answers."""
+    """A voter with `log`, `term` and `voted_for` answers a candidate whose term is `asked` and whose log is `last`. The
+    voter's term and vote are on disk before it answers."""
     with a_node(log, term=term, voted_for=voted_for) as a:
         request = RequestVote(asked, len(last), int(last[-1:] or 0))
         assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(max(term, asked), granted, False, asked)]
@@ -60,7 +59,8 @@ def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, la
     [(4, "112", False), (5, "112", True), (5, "11", False), (5, "1122", True), (9, "112", True)],
 )
 def test_pre_vote(asked: int, last: str, granted: bool) -> None:
-    """A pre-vote says what a vote in the next term would be, and changes neither term nor vote (9.6)."""
+    """A node answers a pre-vote as it would answer a vote in the next term, and changes neither its term nor its vote
+    (9.6)."""
     with a_node("112", term=5, voted_for="c") as a:
         request = RequestVote(asked, len(last), int(last[-1:]), pre=True)
         assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(5, granted, True, asked + 1)]
@@ -72,8 +72,8 @@ def test_pre_vote(asked: int, last: str, granted: bool) -> None:
     [(0.0, False, False), (0.9, False, False), (1.0, False, True), (0.0, True, True)],
 )
 def test_a_leader_is_not_deposed(heard_before: float, transfer: bool, granted: bool) -> None:
-    """Who heard a leader within an election timeout refuses, and keeps its term, unless the leader asked for the
-    election (4.2.3)."""
+    """A node that has heard from a leader within an election timeout refuses to vote and keeps its term, unless the
+    leader asked for the election (4.2.3)."""
     with a_node("11", term=5) as a:
         a.elections.follow(a.peer("c"), 5)
         a.now += heard_before * TIMEOUT
@@ -84,7 +84,8 @@ def test_a_leader_is_not_deposed(heard_before: float, transfer: bool, granted: b
 
 @pytest.mark.parametrize(("since_start", "granted"), [(0.9, False), (1.0, True)])
 def test_silence_after_a_start(since_start: float, granted: bool) -> None:
-    """A node that has just started may have promised a leader its silence (6.4.1)."""
+    """A node refuses to vote for one election timeout after its start, because a leader's lease may rely on what the
+    node acknowledged before (6.4.1)."""
     with a_node() as a:
         a.now = since_start * TIMEOUT
         assert a.hear(a.elections.on_request_vote, "b", RequestVote(1, 0, 0)) == [
@@ -99,12 +100,13 @@ def test_silence_after_a_start(since_start: float, granted: bool) -> None:
         ([("b", 6, True)], Role.CANDIDATE),
         ([("b", 6, True), ("b", 6, True)], Role.CANDIDATE),  # a voter counts once
         ([("b", 6, True), ("c", 6, False)], Role.CANDIDATE),
-        ([("b", 6, True), ("c", 5, True)], Role.CANDIDATE),  # of the election before
+        ([("b", 6, True), ("c", 5, True)], Role.CANDIDATE),  # from the previous election
         ([("b", 6, True), ("c", 6, True)], Role.LEADER),
     ],
 )
 def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> None:
-    """Of five, three votes of one term make a leader (5.2), which begins with an entry of its own term (8)."""
+    """In a cluster of five, three votes in one term elect a leader (5.2), which begins with an entry of its own term
+    (8)."""
     with a_node("11", term=5, voters="abcde") as a:
         a.elections._become_candidate(transfer=False)
         assert (a.state.store.term, a.state.store.voted_for, a.state.store.pending) == (6, "a:1", False)
@@ -114,7 +116,8 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
 
 
 def test_a_higher_term_ends_a_candidature() -> None:
-    """Figure 2, rules for all servers: a reply of a higher term makes the candidate a follower of that term."""
+    """A candidate that receives a reply with a higher term becomes a follower in that term (figure 2, rules for all
+    servers)."""
     with a_node("11", term=5) as a:
         a.elections._become_candidate(transfer=False)
         a.hear(a.elections.on_vote_reply, "b", VoteReply(9, False, False, 6))
@@ -125,7 +128,7 @@ def test_a_higher_term_ends_a_candidature() -> None:
     ("heard", "leads"), [({"b": 0.9, "c": 0.9}, True), ({"b": 0.9, "c": 1.0}, True), ({"b": 1.0, "c": 1.0}, False)]
 )
 def test_a_leader_without_a_majority_steps_down(heard: dict[str, float], leads: bool) -> None:
-    """A leader that has not heard a majority for an election timeout leads no longer (6.2)."""
+    """A leader that has not heard from a majority for an election timeout steps down (6.2)."""
     with a_node() as a:
         a.lead()
         a.now += 10 * TIMEOUT
@@ -139,7 +142,8 @@ def test_a_leader_without_a_majority_steps_down(heard: dict[str, float], leads: 
     ("sender", "term", "stands"), [("b", 5, True), ("c", 5, False), ("b", 4, False), ("b", 6, False)]
 )
 def test_timeout_now(sender: str, term: int, stands: bool) -> None:
-    """Only the leader of the present term may have a node stand at once (3.10), by votes that need no silence."""
+    """Only the leader of the current term can have a node start an election at once (3.10). The node's requests then
+    say that the leader asked for the election."""
     with a_node("11", term=5) as a:
         a.elections.follow(a.peer("b"), 5)
         a.hear(a.elections.on_timeout_now, sender, TimeoutNow(term))
@@ -149,7 +153,8 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
 
 @pytest.mark.parametrize(("has_led", "abstains"), [(False, True), (True, False)])
 def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: bool) -> None:
-    """A node that has had no leader since its start neither votes nor stands until the word is over."""
+    """A node that is told that its cluster was recovered elsewhere abstains from elections for a while, unless it has
+    had a leader since its start."""
     with a_node() as a:
         if has_led:
             a.elections.follow(a.peer("c"), 1)
@@ -170,9 +175,11 @@ def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: boo
 
 
 def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
-    """Let time pass in steps of an election timeout. In one with an "l" node `a` hears from a leader. In all but those
-    with a "." it is told by `b` that its cluster was recovered without it. Returns its last refusal, if any."""
-    superseded = Superseded(a.state, a.elections, LogThrottle("a"), directory)
+    """Let one election timeout pass for each character of `timeline`. At "l", node `a` hears from a leader. At every
+    character but ".", `b` notifies it that its cluster was recovered elsewhere. Returns the error that the last notice
+    raised, if any."""
+    a.state.directory = directory
+    superseded = Superseded(a.state, a.elections)
     own = a.state.store.identity.cluster_id
     known: dict[str, Any] = {"cluster_id": own, "node_id": "id of b", "address": "b:1", "index": 0} | other
     word = SupersedeRequest(id=1, timeout=1, successor="new", founder="b:2", at="noon", **known)
@@ -196,22 +203,23 @@ def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
         ("t" * 10, ""),
         ("t" * 11, "was left behind: it has stopped"),
         ("t" * 9 + "." * 8 + "t", "was left behind: it has stopped"),
-        ("t" * 9 + "." * 9 + "t" * 10, ""),  # a word that is not repeated is forgotten
-        ("t" + "l" * 30, "the old cluster lives"),  # a restart in a cluster that lives
+        ("t" * 9 + "." * 9 + "t" * 10, ""),  # a notice that is not repeated is forgotten
+        ("t" + "l" * 30, "the old cluster lives"),  # a node that restarts in a running cluster
         ("l" + "t" * 11, "was left behind: it has stopped"),
-        ("t" * 9 + "l" + "t" * 10, ""),  # a leader in between begins the wait anew
+        ("t" * 9 + "l" + "t" * 10, ""),  # hearing from a leader restarts the wait
     ],
 )
 def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str, refusal: str) -> None:
-    """A node that is told all the while that its cluster goes on without it stops after ten election timeouts without a
-    leader; one that has a leader never does, and says so."""
+    """A node that keeps being told that its cluster was recovered elsewhere stops after ten election timeouts without a
+    leader. A node that has a leader goes on, and answers that it has one."""
     with a_node() as a:
         said = answer(a, tmp_path, timeline)
         assert refusal in said and bool(refusal) == bool(said)
 
 
 def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
-    """A leader goes on, however long it has done nothing; and when it is none any more, it may stand again."""
+    """A leader that was paused for long answers that it leads. After it has stepped down, it may still stand for
+    election."""
     with a_node() as a:
         a.lead()
         a.now += 20 * TIMEOUT
@@ -223,7 +231,7 @@ def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("pre", [True, False])
 def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> None:
-    """Votes that are on their way when a candidate is told come to nothing."""
+    """A candidate that is told that its cluster was recovered elsewhere ignores votes that are still in flight."""
     with a_node("11", term=5) as a:
         if pre:
             a.elections._request_votes(pre=True)
@@ -246,7 +254,8 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
     ],
 )
 def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) -> None:
-    """The founder is one who was a member under the identity known here, or knew later members than this node."""
+    """A node believes the founder if it knows it as a member with the same id, or if the founder knew a later
+    configuration than this node."""
     with a_node() as a:
         a.state.store.pin("b:1", "id of b")
         assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed

@@ -1,4 +1,4 @@
-"""`replidict recover`: a quorum is lost, and the furthest disk founds a new cluster."""
+"""`replidict recover`: after a quorum was lost, the most complete disk founds a new cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner, Result
 from typing_extensions import override
 
-from replidict import RemovedError, ReplicatedDict, Versioned
+from replidict import HistoryLost, RemovedError, ReplicatedDict, Versioned
 from replidict.command.main import main
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import Entry
@@ -33,7 +33,7 @@ def recover(*arguments: Path | str, answer: str | None = None) -> Result:
 
 
 def but_for_the_lock(path: Path) -> dict[str, Any]:
-    """Everything in a node's directory; the file that is locked is made if need be."""
+    """Return everything in a node's directory except the lock file, which `recover` creates if it is missing."""
     return {name: found for name, found in on_disk(path).items() if not name.endswith("/lock")}
 
 
@@ -42,7 +42,8 @@ def identity(path: Path) -> schema.Identity:
 
 
 def three_disks(root: Path, addresses: list[str]) -> list[Path]:
-    """What three nodes left: the first has the longest log, the second a later term, the third is behind both."""
+    """Return the disks of three killed nodes: the first has the longest log, the second has a later last term, and the
+    third is behind both."""
     for number, address in enumerate(addresses):
         founders = [address, *(other for other in addresses if other != address)]
         one = Rig(root / f"n{number}", founders=founders)
@@ -56,6 +57,9 @@ def three_disks(root: Path, addresses: list[str]) -> list[Path]:
     return [root / f"disk{number}" for number in range(3)]
 
 
+INTACT = "none is lost, unless one of them is an older copy"
+
+
 @pytest.fixture
 def addresses() -> list[str]:
     return free_addresses(3)
@@ -63,16 +67,16 @@ def addresses() -> list[str]:
 
 @pytest.fixture
 def disks(tmp_path: Path, addresses: list[str]) -> list[Path]:
-    """What three nodes left that were killed; see `three_disks`."""
+    """The disks of three killed nodes; see `three_disks`."""
     return three_disks(tmp_path, addresses)
 
 
-# -- what becomes of a cluster ----------------------------------------------------------------------------------------
+# -- the recovered cluster --------------------------------------------------------------------------------------------
 
 
 def test_no_revision_is_given_again(tmp_path: Path) -> None:
-    """The lost disks may have had later revisions than the one that is left, so it goes on far above: once, and the
-    same for who joins."""
+    """The revisions of a recovered dict continue far above the old ones, because the lost disks may have had later
+    ones. They jump only once, and a node that joins has the same revisions."""
     with cluster(tmp_path) as nodes:
         nodes[0].update(a=1, b="large" * 10_000)
         nodes[0]["a"] = 2
@@ -91,8 +95,23 @@ def test_no_revision_is_given_again(tmp_path: Path) -> None:
             assert joined.revision == began + 1
 
 
+def test_a_watch_notices_what_was_lost(tmp_path: Path) -> None:
+    """A watcher may have seen revisions that only the lost disks had. If it continues after one of them, it learns that
+    changes are missing, or gets the state."""
+    with cluster(tmp_path) as nodes:
+        nodes[0]["a"] = 1
+        address, seen = str(nodes[0].status().address), nodes[0].revision + 5
+    assert recover(tmp_path / "n0", "--yes").exit_code == 0
+    with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
+        with pytest.raises(HistoryLost):
+            founder.watch(after=seen)
+        with founder.watch(after=seen, resync=True) as watch:
+            state = watch.next(10)
+            assert state is not None and state.kind == "snapshot"
+
+
 def test_disks_that_are_named_are_never_opened_again(disks: list[Path], addresses: list[str]) -> None:
-    """The other disks that are given are superseded: opening one is refused, with where its cluster goes on."""
+    """The other disks given to `recover` can't be opened any more, and the error names the new cluster."""
     done = recover(disks[1], disks[0], disks[2], "--yes")
     assert done.exit_code == 0, done.output
     new = identity(disks[1])
@@ -107,7 +126,7 @@ def test_disks_that_are_named_are_never_opened_again(disks: list[Path], addresse
 
 
 def test_it_listens_where_it_was_told(disks: list[Path], addresses: list[str]) -> None:
-    """With --address the new founder is another address's from now on."""
+    """With `--address`, the recovered disk belongs to the node at that address."""
     (elsewhere,) = free_addresses(1)
     assert recover(disks[1], "--address", elsewhere, "--yes").exit_code == 0
     with pytest.raises(ValueError, match=f"belongs to the node {elsewhere}"):
@@ -119,7 +138,8 @@ def test_it_listens_where_it_was_told(disks: list[Path], addresses: list[str]) -
 
 
 def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: list[str]) -> None:
-    """Who opens a dict of one machine under an address is told the command that gives it one; then others may join."""
+    """If a dict that was created without an address is opened with one, the error shows the command that gives it an
+    address. After that, other nodes can join."""
     with ReplicatedDict[str, Any](tmp_path / "alone") as alone:
         alone["k"] = 1
     with pytest.raises(ValueError, match="replidict recover") as told:
@@ -134,12 +154,12 @@ def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: l
         assert second.get("k", linearizable=True) == 2
 
 
-# -- what it tells and asks -------------------------------------------------------------------------------------------
+# -- what it shows and asks -------------------------------------------------------------------------------------------
 
 
 def test_it_tells_and_asks(disks: list[Path], addresses: list[str]) -> None:
-    """Each disk's term, index, age and members are shown, which is furthest, what may be lost, and how many entries are
-    not known to be committed and will be; without a yes nothing is changed."""
+    """`recover` shows the last term and index, the age and the voters of each disk, which disk is the furthest, what
+    may be lost, and how many more entries it would commit. Without a yes, it changes nothing."""
     before = [but_for_the_lock(disk) for disk in disks]
     done = recover(disks[1], disks[2], answer="n\n")
     assert done.exit_code == 1
@@ -160,14 +180,15 @@ def test_it_tells_and_asks(disks: list[Path], addresses: list[str]) -> None:
     ("named", "says"), [([1], "LOST"), ([1, 2], "none is lost"), ([1, 0, 2], "none is lost")], ids=str
 )
 def test_it_says_what_may_be_lost(disks: list[Path], named: list[int], says: str) -> None:
-    """Whether an acknowledged write can be on none of the disks named: not, if every majority has one of them."""
+    """If every majority includes one of the named disks, `recover` says that no acknowledged write is lost. Otherwise
+    it warns that writes may be lost."""
     done = recover(*(disks[number] for number in named), answer="n\n")
     assert [words for words in ("LOST", "none is lost") if words in done.output] == [says]
     assert ("Never start the missing nodes again" in done.output) == (len(named) < 3)
 
 
 def with_members(disk: Path, addresses: list[str], *said: cmd.Configuration) -> None:
-    """Have the log of this disk go on with these configurations, not known to be committed."""
+    """Append these configurations to the log of this disk. They are not known to be committed."""
     one = Rig(disk, founders=addresses)
     for configuration in said:
         one.log.append([Entry(one.log.last_index + 1, one.log.last_term, cmd.encode(configuration))])
@@ -176,39 +197,40 @@ def with_members(disk: Path, addresses: list[str], *said: cmd.Configuration) -> 
 
 
 def told(*disks: Path) -> str:
-    """What it says may be lost."""
+    """Return what `recover` says about lost writes."""
     said = " ".join(recover(*disks, answer="n\n").output.split())
     assert "Continue with" in said
-    for words in ("is on one of these disks: none is lost.", "None is lost, unless the members changed after", "LOST"):
+    for words in (INTACT, "or the members changed after", "LOST"):
         if words in said:
             return words
     raise AssertionError(said)
 
 
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
-    """Half of an even number of voters: the others may have gone on after a change that these disks never heard of, as
-    one who was removed while it was stopped; so nothing is promised, but on that condition."""
+    """With the disks of half of the voters, no write is lost, unless the members have changed since: the others may
+    have removed a node that was stopped, and gone on without it."""
     with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses[:2], []))
-    assert told(disks[1], disks[2]) == told(disks[1]).replace("LOST", "None is lost, unless the members changed after")
-    assert told(disks[1], disks[0]) == "is on one of these disks: none is lost."
+    assert told(disks[1], disks[2]) == told(disks[1]).replace("LOST", "or the members changed after")
+    assert told(disks[1], disks[0]) == INTACT
     done = recover(disks[1], disks[2], answer="n\n")
     assert "changed after log entry 4," in done.output and f"1 of 2 voters, {addresses[0]}" in done.output
 
 
 def test_a_change_may_have_been_taken_back(disks: list[Path], addresses: list[str]) -> None:
-    """A majority of a configuration that nobody knows to be committed is not enough: also one of that before it."""
+    """If the last configuration may be uncommitted, every majority of the one before it must include a named disk,
+    too."""
     more = free_addresses(2)
     with_members(
         disks[1], [addresses[1], *addresses[::2]],
         cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []),
     )  # fmt: skip
     assert told(disks[1], disks[2]) == "LOST"
-    assert told(disks[1], disks[2], disks[0]) == "is on one of these disks: none is lost."
+    assert told(disks[1], disks[2], disks[0]) == INTACT
 
 
 def test_who_came_after_it_counts(disks: list[Path], addresses: list[str]) -> None:
-    """A disk whose node was removed, and its address taken by another node, is not the disk of that voter."""
-    assert told(disks[1], disks[2]) == "is on one of these disks: none is lost."
+    """The disk of a node that was removed does not count if another node has taken its address."""
+    assert told(disks[1], disks[2]) == INTACT
     others = {addresses[2]: "0" * 32, addresses[1]: identity(disks[1]).node_id}
     with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses, [], others))
     assert told(disks[1], disks[2]) == "LOST"
@@ -216,15 +238,15 @@ def test_who_came_after_it_counts(disks: list[Path], addresses: list[str]) -> No
 
 
 def test_a_copy_without_its_mark(disks: list[Path]) -> None:
-    """A file without the mark beside it may be an older one: it is said, and nothing is promised."""
+    """A database without its high-water mark may be an older copy: `recover` says so, and that writes may be lost."""
     (disks[2] / "mark").unlink()
     assert told(disks[1], disks[2]) == "LOST"
     assert f"{disks[2]} has no mark" in recover(disks[1], disks[2], answer="n\n").output
 
 
 def test_a_disk_that_was_not_synced(tmp_path: Path) -> None:
-    """A node with durability="process" whose write-ahead log is torn where it can be, is recovered; that it may have
-    acknowledged more is said, though it has a mark of an earlier run."""
+    """A node that ran with durability="process" can be recovered even if its write-ahead log is torn in the middle.
+    `recover` warns that acknowledged writes may be lost, even if there is a mark from an earlier run."""
     path, address = tmp_path / "n", free_addresses(1)[0]
     with ReplicatedDict[str, int](path, address=address) as d:
         d["key 0"] = 0
@@ -249,7 +271,7 @@ class Interrupted(io.RawIOBase):
 
 
 def test_ctrl_c_at_the_question(disks: list[Path]) -> None:
-    """It is an interruption and not a no: the exit status is that of one, and nothing is changed."""
+    """Ctrl-C is not a no: `recover` exits with the status of an interruption, and changes nothing."""
     before = identity(disks[1])
     done = CliRunner().invoke(main, ["recover", str(disks[1]), str(disks[0])], input=io.BufferedReader(Interrupted()))
     assert done.exit_code == 130 and "interrupted" in done.output
@@ -257,22 +279,24 @@ def test_ctrl_c_at_the_question(disks: list[Path]) -> None:
 
 
 def test_who_is_no_voter(disks: list[Path], addresses: list[str]) -> None:
-    """The disk of a learner, or of a node that was removed, can be gone on with; that it is one is said."""
+    """The disk of a learner, or of a node that was removed, is accepted, but `recover` says that it was not a voter."""
     with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses[::2], [addresses[1]]))
     assert f"{disks[1]}: as far as this node knew, it was not a voter" in recover(disks[1], answer="n\n").output
 
 
 def test_nothing_to_go_on_with(tmp_path: Path, addresses: list[str]) -> None:
-    """A disk without one log entry, such as a copy of a new node's file without the write-ahead log, is refused."""
+    """A disk without any log entry, such as a copy of a new node's database without the write-ahead log, is refused."""
     Rig(tmp_path / "n", founders=addresses).close()
     done = recover(tmp_path / "n", "--yes")
     assert done.exit_code == 1 and "holds no log entry" in done.output
 
 
-@pytest.mark.parametrize(("others", "may"), [([], "may have been lost"), ([2], "nothing acknowledged was lost")])
+@pytest.mark.parametrize(
+    ("others", "may"), [([], "may have been lost"), ([2], "lost, unless a disk was an older copy")]
+)
 def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], others: list[int], may: str) -> None:
-    """The founder knows that it was recovered and whether something may have been lost: `inspect` says it, and so does
-    the next `recover`, by which it is not forgotten; a node opens it."""
+    """A recovered disk records that it was recovered, and whether writes may have been lost. `inspect` and the next
+    `recover` say so, and the record survives both."""
     old = identity(disks[1]).cluster_id
     assert recover(disks[1], *(disks[number] for number in others), "--yes").exit_code == 0
     with ReplicatedDict[str, Any](disks[1], address=addresses[1]) as founder:
@@ -286,7 +310,8 @@ def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], 
 
 
 def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:
-    """A longer log of an earlier term is not further (Raft 5.4.1): another than the furthest disk is refused."""
+    """`recover` refuses to go on with any disk but the furthest. A longer log of an earlier term is not further (Raft
+    5.4.1)."""
     done = recover(disks[0], disks[1], "--yes")
     assert done.exit_code == 1
     assert f"{disks[1]} has a more complete log than {disks[0]}: name it first" in done.output
@@ -305,7 +330,8 @@ def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:
     ],
 )
 def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, message: str) -> None:
-    """A disk that is a copy, of another cluster, missing or torn is refused beside another, and nothing is changed."""
+    """If another disk is a copy of the first, belongs to another cluster, or is named twice, missing or torn, `recover`
+    refuses and changes nothing."""
     first, second = disks[1:]
     if other == "torn":
         (second / WAL).write_bytes(written((second / WAL).read_bytes())[:-100])
@@ -324,7 +350,8 @@ def test_what_is_refused_beside_it(disks: list[Path], other: str, status: int, m
 
 
 def test_what_is_refused_itself(disks: list[Path]) -> None:
-    """A disk that a node would refuse founds nothing: one that is superseded, damaged, or no node's."""
+    """A disk that a node would refuse to open can't be recovered: one that is superseded, damaged or without a
+    database."""
     superseded, damaged, emptied = disks
     (superseded / "superseded").write_text("Its cluster goes on elsewhere")
     with closing(sqlite3.connect(damaged / FILE_NAME, isolation_level=None)) as db:
@@ -338,15 +365,15 @@ def test_what_is_refused_itself(disks: list[Path]) -> None:
 
 
 def test_a_node_that_runs_is_refused(tmp_path: Path, addresses: list[str]) -> None:
-    """A survivor that still runs must be stopped first."""
+    """A node must be stopped before its disk can be recovered."""
     with ReplicatedDict[str, int](tmp_path / "d", address=addresses[0], peers=addresses[1:]):
         done = recover(tmp_path / "d", "--yes")
         assert done.exit_code == 5 and "in use" in done.output
 
 
 def test_a_recovered_disk_is_of_another_cluster(disks: list[Path]) -> None:
-    """Done twice, with an old disk beside the new founder: refused, and whoever has not seen the end of the first time
-    hears that it was done, and what comes next."""
+    """If `recover` is run again with an old disk beside the recovered one, the error says that this was done
+    already."""
     assert recover(disks[1], "--yes").exit_code == 0
     done = recover(disks[1], disks[0], "--yes")
     assert done.exit_code == 1 and f"{disks[1]} was recovered already, on " in done.output
@@ -358,7 +385,7 @@ def test_a_recovered_disk_is_of_another_cluster(disks: list[Path]) -> None:
 
 
 class Photographed:
-    """A connection that keeps what is on disk before and after each statement, as a crash there would leave it."""
+    """A connection that copies the disks before and after each statement, as a crash at that point would leave them."""
 
     def __init__(self, connection: sqlite3.Connection, disks: list[Path], root: Path) -> None:
         self._connection, self._disks, self._root = connection, disks, root
@@ -382,8 +409,8 @@ class Photographed:
 def test_a_crash_leaves_the_old_node_or_the_new_one(
     disks: list[Path], addresses: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever it is killed, the disk is whole, and the old node's or the new one's; the others are superseded before
-    it is the new one's, and the same command can be given again."""
+    """After a crash at any point, the disk is intact, and belongs to the old cluster or to the new one. The other disks
+    are superseded before that, and the command can be repeated."""
     old = identity(disks[1])
     photographed: list[Photographed] = []
 
@@ -412,7 +439,7 @@ def test_a_crash_leaves_the_old_node_or_the_new_one(
 
 @pytest.mark.parametrize("statement", ["INSERT INTO log", "INSERT OR REPLACE INTO fact", "COMMIT"])
 def test_a_full_disk_leaves_the_old_node(disks: list[Path], monkeypatch: pytest.MonkeyPatch, statement: str) -> None:
-    """A disk that can't be written to stays the old node's, and that is said; then the same can be done again."""
+    """If the disk can't be written to, it stays as it was, and `recover` says so. The command can be repeated later."""
     old = identity(disks[1])
 
     def connecting(*arguments: Any) -> Any:
@@ -428,3 +455,21 @@ def test_a_full_disk_leaves_the_old_node(disks: list[Path], monkeypatch: pytest.
     assert not (disks[0] / SUPERSEDED).exists(), "no cluster goes on without it"
     assert recover(disks[1], disks[0], "--yes").exit_code == 0
     assert identity(disks[1]) != old
+
+
+@pytest.mark.parametrize("interrupted", ["BEGIN IMMEDIATE", "COMMIT"])
+def test_ctrl_c(disks: list[Path], monkeypatch: pytest.MonkeyPatch, interrupted: str) -> None:
+    """After Ctrl-C, the other disks are superseded if the new cluster exists, and only then."""
+    old = identity(disks[1])
+
+    class Interrupting(Failing):
+        @override
+        def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
+            done = super().execute(sql, *args)
+            if sql == interrupted:
+                raise KeyboardInterrupt
+            return done
+
+    monkeypatch.setattr(offline, "connect", lambda *arguments: Interrupting(connect(*arguments)))
+    assert recover(disks[1], disks[0], "--yes").exit_code == 4
+    assert (identity(disks[1]) != old) == (disks[0] / SUPERSEDED).exists() == (interrupted == "COMMIT")

@@ -1,7 +1,8 @@
-"""What earlier releases can read of a log, written down: an older member is sent nothing else.
+"""Lists the commands that each earlier release knows. Members that run it are sent no others.
 
-A new command or operation, and a new field of an old one, need a new feature level. An older release stops at a command
-that it does not know. It ignores a field that it does not know, and then its state differs from that of the others.
+A new command or operation, or a new field of an existing one, needs a new feature level. An older release stops at a
+command that it does not know. It ignores fields that it does not know, and then its state differs from that of the
+others.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ RELEASED = {
     BreakLock 19 name: str, token: int
     """,
 }
-"""By feature level, what it added: each command and operation with its tag and its fields. A level is added when the
-first release that has it is published, and never changed again."""
+"""For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
+the first release that has it is published, and never changes afterwards."""
 
 KINDS = {*get_args(cmd.Command), *get_args(cmd.Operation), *get_args(cmd.Write)}
 
 
 def shape(kind: type[msgspec.Struct]) -> str:
-    """A command or operation as it stands in `RELEASED`."""
+    """Describe a command or operation as in `RELEASED`."""
     given = {
         name: text for base in reversed(kind.__mro__) for name, text in vars(base).get("__annotations__", {}).items()
     }
@@ -66,18 +67,18 @@ def shape(kind: type[msgspec.Struct]) -> str:
 
 
 def test_every_command_has_a_level() -> None:
-    """Each command and operation has a level, and this release knows that level."""
+    """Each command and operation has a feature level that this release knows."""
     assert set(cmd.LEVEL_OF) == KINDS - {cmd.RaiseLevel}
     assert set(cmd.LEVEL_OF.values()) <= set(range(1, LEVEL + 1))
 
 
 def test_every_earlier_level_is_written_down() -> None:
-    """Whoever adds a feature level writes down what the one before it has."""
+    """`RELEASED` lists every level before the current one."""
     assert set(RELEASED) == set(range(1, LEVEL))
 
 
 @pytest.mark.parametrize("level", RELEASED)
 def test_a_released_level_has_what_it_had(level: int) -> None:
-    """The commands and operations of a released level are those that its release can read, to the field."""
+    """The commands and operations of a released level never change, nor do their fields."""
     present = {shape(kind) for kind, needed in cmd.LEVEL_OF.items() if needed == level}
     assert present == {line.strip() for line in RELEASED[level].strip().splitlines()}

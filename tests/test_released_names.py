@@ -1,7 +1,7 @@
-"""Programs written against an earlier release keep working: every name that it had is still there.
+"""Programs written for an earlier release keep working, because every name that it had is still there.
 
-`tests/data/RELEASE/` has the names, and some pickled objects, of a release: `tests/released_names.py` wrote them when
-it was published, and they never change again.
+`tests/data/RELEASE/` contains the names of a release and some pickled objects. `tests/released_names.py` wrote them
+when the release was published, and they never change.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ RELEASES = sorted(names.parent.name for names in DATA.glob("*/names"))
 
 
 def split(lines: list[str]) -> dict[str, list[str]]:
-    """The arguments by name; those of HTTP, of the shell and of errors have spaces, and no arguments."""
+    """Return the arguments of each name. Names of HTTP, the command line and errors contain spaces and have no
+    arguments."""
     found = {}
     for line in lines:
         name, *arguments = line.split(" ") if line.startswith("replidict") and " < " not in line else [line]
@@ -34,7 +35,7 @@ def present() -> dict[str, list[str]]:
 
 
 def refused(before: list[str], now: list[str]) -> list[str]:
-    """The arguments that a call could have before and can't have now, and those that it must have now."""
+    """Return the arguments that a call could pass before but not now, and those that have become mandatory."""
     by_position = [each.lstrip("/") for each in now if not each.startswith("*")]
     names = {each.lstrip("*/").rstrip("=") for each in now if not each.startswith("/")}
     wrong = []
@@ -50,7 +51,8 @@ def refused(before: list[str], now: list[str]) -> list[str]:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_nothing_is_gone(release: str) -> None:
-    """Classes, fields, arguments, options of the command, fields of the answers over HTTP, and metrics."""
+    """Every class, field, argument, command-line option, field of an HTTP answer and metric of an earlier release still
+    exists."""
     before = split((DATA / release / "names").read_text().splitlines())
     now = present()
     assert sorted(before.keys() - now.keys()) == []
@@ -60,7 +62,7 @@ def test_nothing_is_gone(release: str) -> None:
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_pickled_objects_load(release: str) -> None:
-    """What a program of an earlier release has pickled loads, wherever its class was then."""
+    """Objects that were pickled with an earlier release can be loaded, even if their classes have moved."""
     found = pickle.loads((DATA / release / "pickled").read_bytes())  # noqa: S301 -- it is our own
     assert found[0] == replidict.Versioned({"a": 1}, 7)
     assert found[1] == replidict.Backup(Path("/b"), 3, 5, 7, 4096)
@@ -71,7 +73,7 @@ def test_pickled_objects_load(release: str) -> None:
 
 
 def test_a_changed_argument_is_noticed() -> None:
-    """The comparison itself."""
+    """`refused` accepts compatible signatures, and reports others."""
     before = ["self", "key", "value=", "*timeout="]
     assert refused(before, ["self", "key", "value=", "more=", "*ttl=", "*timeout="]) == []
     assert refused(before, ["self", "key", "value=", "timeout="]) == []

@@ -1,4 +1,4 @@
-"""The figures of docs/scale.md are made by code that still runs, and say what the page says."""
+"""The code that makes the figures of docs/scale.md still runs, and confirms what the page says."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.serving import ROOT
 
 
 def test_a_write_takes_one_round_trip_or_two() -> None:
-    """A write takes one round trip on the leader, and two on a follower; a linearizable read takes one on both. A lost
-    leader is replaced."""
+    """A write takes one round trip on the leader and two on a follower. A linearizable read takes one on either. If the
+    leader fails, it is replaced."""
     with far(3, round_trip=0.08) as world:
         leader = world.settle()
         follower = next(machine for machine in world.machines.values() if machine is not leader)
@@ -23,7 +23,7 @@ def test_a_write_takes_one_round_trip_or_two() -> None:
 
 
 def test_readers_keep_up() -> None:
-    """Members without a vote get everything, and a write does not wait for them."""
+    """Members without a vote receive every entry, and writes don't wait for them."""
     with far(3, Options()) as world:
         alone = median(times(world, world.settle(), 1))
     with far(3, Options(), readers=4) as world:
@@ -37,6 +37,6 @@ def test_readers_keep_up() -> None:
 
 
 def test_every_table_is_on_the_page() -> None:
-    """docs/scale.md has each table that `python -m tests.scale` makes, with its titles."""
+    """docs/scale.md contains each table that `python -m tests.scale` makes, with the same column titles."""
     page = (ROOT / "docs" / "scale.md").read_text()
     assert [name for name, (titles, _) in ROWS.items() if f"| {titles.replace('; ', ' | ')} |" not in page] == []

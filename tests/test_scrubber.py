@@ -1,4 +1,4 @@
-"""A node's file is read through while it runs: what is wrong in it is found, and nothing else."""
+"""A running node reads its own file through, and reports damage but nothing else."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ RATE = Options().scrub_bytes_per_second
 
 
 class Time:
-    """A clock that is moved by hand."""
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -41,7 +41,7 @@ def scrubbing(node: Rig, time: Time, rate: int = RATE) -> Iterator[Scrubber]:
 
 
 def whole_pass(scrub: Scrubber, time: Time) -> None:
-    """Read on until a pass that begins from here on is over."""
+    """Run the scrubber until a pass that began after this call has ended."""
     wanted = scrub.passes + 2
     while scrub.passes < wanted:
         time.now = scrub.next_deadline()
@@ -49,9 +49,8 @@ def whole_pass(scrub: Scrubber, time: Time) -> None:
 
 
 def test_no_more_is_read_than_may_be(tmp_path: Path) -> None:
-    """No piece is much larger than its bound, and no more is read in any time than the option allows; between passes of
-    a small file there is a rest, and 0 switches it off. An idle node is woken a few times a second, and seldom between
-    passes."""
+    """The scrubber reads in small pieces and no faster than the option allows. It rests between passes over a small
+    file, seldom wakes an idle node, and is off if the option is 0."""
     with rig(tmp_path, log_retain=100) as node:
         for number in range(300):
             node.put(f"key {number}", "x" * 2_000)
@@ -78,7 +77,7 @@ def test_no_more_is_read_than_may_be(tmp_path: Path) -> None:
 
 
 def test_no_descriptor_left(tmp_path: Path) -> None:
-    """A program that can open no file for a moment keeps its node: the file is read through later."""
+    """If a program can't open any more files for a while, its node goes on, and reads its file later."""
     with rig(tmp_path) as node:
         node.put("a", 1)
         time = Time()
@@ -93,8 +92,8 @@ def test_no_descriptor_left(tmp_path: Path) -> None:
 
 
 def test_a_busy_program_keeps_its_node(tmp_path: Path) -> None:
-    """Where each row takes long to get, because other threads want the interpreter, a piece is a few rows, and the next
-    one has time: the node has its heartbeats to send."""
+    """If other threads keep the interpreter busy, the scrubber reads only a few rows at a time, and leaves the node
+    time to send its heartbeats."""
 
     class SlowTime(Time):
         def __call__(self) -> float:
@@ -117,8 +116,7 @@ def test_a_busy_program_keeps_its_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_what_changes_meanwhile_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    """While keys are written, removed and cleared, sessions and leases come and go, and the table follows in steps of
-    any size, pass after pass finds nothing."""
+    """The scrubber reports no damage while keys, sessions and leases change and the state table is being written."""
     rng = random.Random(seed)
     monkeypatch.setattr(scrubber, "PIECE_BYTES", rng.choice((1, 500, 5_000)))
     monkeypatch.setattr("replidict.storage.state_table.GATHER_ENTRIES", rng.choice((2, 20)))
@@ -200,8 +198,8 @@ def test_what_is_wrong_in_the_file_is_found(
     words: str,
     piece: int,
 ) -> None:
-    """A row with a wrong checksum, one that is not what memory has, one that is missing and one too many: the error
-    names the row and the file, and says what to do; nothing more is written, and the file is not opened again."""
+    """The scrubber finds rows that are damaged, changed, missing or added. The error names the row and the file, and
+    says what to do. Nothing more is written to the file, and it can't be opened again."""
     monkeypatch.setattr(scrubber, "PIECE_BYTES", piece)
     with rig(tmp_path, log_retain=100) as node:
         for number in range(20):
@@ -222,7 +220,7 @@ def test_what_is_wrong_in_the_file_is_found(
 
 
 def test_what_the_disk_has_made_of_a_page_is_found(tmp_path: Path) -> None:
-    """Bytes that change in the file itself, and not by SQLite, are seen though the page was read before."""
+    """Bytes that were changed in the file, but not by SQLite, are found even if the page was read before."""
     with rig(tmp_path, log_retain=100) as node:
         node.put("key", "a value that is easy to find")
         node.store.flush()
@@ -238,8 +236,8 @@ def test_what_the_disk_has_made_of_a_page_is_found(tmp_path: Path) -> None:
 
 
 def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node whose file was changed by hand while it runs, with a right checksum, stops, says why, and is not started
-    with that file again. The status tells of the passes."""
+    """If the file of a running node is changed by hand, with a correct checksum, the node stops with an error that says
+    why, and can't be opened again. `status` reports the scrubber's progress."""
     monkeypatch.setattr(scrubber, "REST", 0.05)
     with ReplicatedDict[str, int](tmp_path, options=Options(scrub_bytes_per_second=10_000_000)) as d:
         d.update({f"key {number}": number for number in range(20)})
@@ -259,8 +257,8 @@ def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_what_was_deleted_is_given_back(tmp_path: Path) -> None:
-    """The file of a node that has deleted most keys becomes shorter by itself, in small steps, until it is less than
-    twice as long as what it holds; the rest is as it was."""
+    """When most keys have been deleted, the file shrinks in small steps until it is less than twice as large as its
+    content. The content stays the same."""
     with rig(tmp_path) as node:
         for number in range(400):
             node.put(f"key {number}", "x" * 100_000)
@@ -286,7 +284,7 @@ def test_what_was_deleted_is_given_back(tmp_path: Path) -> None:
 
 
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
-    """Values that are written again and again free pages and use them: the file hardly shrinks and grows with them."""
+    """While values are overwritten again and again, the file doesn't keep shrinking and growing."""
     with rig(tmp_path) as node:
         time = Time()
         shrinker = Shrinker(node.store, time)

@@ -1,4 +1,4 @@
-"""Who may listen where, and what a certificate or a secret must be."""
+"""Where a node may listen, and which certificates and secrets it accepts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -30,15 +30,16 @@ SECRET = "correct horse battery staple"
 
 @pytest.mark.parametrize("address", LOOPBACK)
 def test_plain_on_loopback_needs_nothing_and_stays_there(address: str) -> None:
-    """On loopback a node listens without credentials, and is bound to loopback in both directions."""
+    """On loopback a node needs no credentials. It neither accepts connections from other machines nor connects to
+    them."""
     security = security_for(address, None, None, False)
     assert (security.mode, security.loopback_only) == ("plain", True)
 
 
 @pytest.mark.parametrize("address", ELSEWHERE)
 def test_off_loopback(address: str, certificates: Certificates, caplog: pytest.LogCaptureFixture) -> None:
-    """Off loopback, and wherever that is not sure, a node refuses to listen without a secret or TLS, and says what to
-    do; with `insecure=True` it listens, and warns."""
+    """Unless the address is certainly a loopback address, a node without a secret or TLS refuses to listen, and says
+    what to do. With `insecure=True` it listens, and logs a warning."""
     with pytest.raises(SecurityError, match=r"secret=.*tls=.*insecure=True"):
         security_for(address, None, None, False)
     assert security_for(address, None, SECRET, False).mode == "secret"
@@ -51,21 +52,21 @@ def test_off_loopback(address: str, certificates: Certificates, caplog: pytest.L
 
 
 def test_one_kind_of_credentials() -> None:
-    """TLS and a secret together are refused, since a node could not say which one protects it."""
+    """TLS and a secret can't be combined."""
     with pytest.raises(ValueError, match="give one of them"):
         security_for("127.0.0.1:7000", TLS(cert="a", key="b", ca="c"), SECRET, False)
 
 
 @pytest.mark.parametrize("secret", ["", b"", "1234567", b"1234567", 12345678, bytearray(b"12345678")])
 def test_weak_secrets_are_refused(secret: object) -> None:
-    """A secret that is empty, short, or neither str nor bytes is refused, and never repeated in the message."""
+    """A secret that is too short, or neither str nor bytes, is refused. The error does not contain it."""
     with pytest.raises(ValueError, match="at least 8 bytes") as caught:
         security_for("127.0.0.1:7000", None, secret, False)  # type: ignore[arg-type]
     assert "1234567" not in str(caught.value)
 
 
 def test_str_and_bytes_secrets_are_one() -> None:
-    """The same secret as str and as bytes gives the same key; another secret or cluster gives another."""
+    """The same secret as str and as bytes gives the same key. Another secret or another cluster gives another key."""
     key = security_for("127.0.0.1:7000", None, SECRET, False).stretch("c")
     assert len(key) == 32
     assert key == security_for("10.0.0.1:7000", None, SECRET.encode(), False).stretch("c")
@@ -75,7 +76,8 @@ def test_str_and_bytes_secrets_are_one() -> None:
 
 
 def test_keys_are_kept_for_few_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was made of a secret for the first clusters is not made again, and strangers' clusters cost no memory."""
+    """The keys for the first few clusters are cached. Those for later ones are not, so strangers can't fill the
+    memory."""
     monkeypatch.setattr("replidict.security.KEYS_MAX", 2)
     security = security_for("127.0.0.1:7000", None, SECRET, False)
     first = security.stretch("own")
@@ -85,14 +87,13 @@ def test_keys_are_kept_for_few_clusters(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_secrets_stay_out_of_reprs() -> None:
-    """No repr shows the secret."""
     security = security_for("127.0.0.1:7000", None, SECRET, False)
     assert "horse" not in repr(security) + str(security) + f"{security}"
 
 
 @pytest.mark.parametrize("which", ["cert", "key", "ca"])
 def test_bad_files_are_named(which: str, certificates: Certificates, tmp_path: Path) -> None:
-    """A certificate file that is missing, no file or no PEM is refused by name when the node is made."""
+    """If a certificate file is missing, a directory or not in PEM format, the error names it."""
     (tmp_path / "garbage").write_text("-----BEGIN CERTIFICATE-----\nno\n-----END CERTIFICATE-----\n")
     for path in (tmp_path, tmp_path / "missing", tmp_path / "garbage"):
         changed: dict[str, Any] = {which: path}
@@ -101,7 +102,7 @@ def test_bad_files_are_named(which: str, certificates: Certificates, tmp_path: P
 
 
 def test_key_of_another_certificate(certificates: Certificates) -> None:
-    """A key that does not belong to the certificate is refused, and both files are named."""
+    """A key that does not belong to the certificate is refused, and the error names both files."""
     one, two = (certificates.issue(name, "127.0.0.1") for name in ("one", "two"))
     with pytest.raises(SecurityError, match=r"one\.pem.*two\.pem.*belongs"):
         security_for("127.0.0.1:7000", replace(one, key=two.key), None, False)
@@ -109,8 +110,8 @@ def test_key_of_another_certificate(certificates: Certificates) -> None:
 
 @pytest.mark.parametrize("year", [1999, 2049, 2050, 9999])
 def test_when_a_certificate_ends(tmp_path: Path, year: int) -> None:
-    """The end of a node's own certificate is read from its file, also beside a key and a chain; the format of the time
-    changes in 2050."""
+    """A node reads the expiry date of its own certificate from the file, even if this also contains a key and a chain.
+    The date's format changes in 2050."""
     ends = datetime(year, 12, 31, 23, 59, 58, tzinfo=UTC)
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca")
@@ -122,11 +123,41 @@ def test_when_a_certificate_ends(tmp_path: Path, year: int) -> None:
     assert security.certificate_ends == ends.timestamp()
 
 
+@pytest.mark.parametrize(
+    ("host", "authority", "begins", "problem"),
+    [
+        ("10.0.0.9", "own", -1, "neither 127.0.0.1 nor"),
+        ("127.0.0.1", "another", -1, "refuse it: .*unable to get local issuer"),
+        ("127.0.0.1", "own", 1, "refuse it: .*not yet valid"),
+    ],
+)
+def test_new_certificate_that_peers_refuse(
+    host: str, authority: str, begins: int, problem: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An open node doesn't use a new certificate that its peers would refuse, and says what is wrong with which file.
+    It says so once, and uses the certificate if it becomes valid later."""
+    files = certificates.issue("renewed", "127.0.0.1")
+    security = security_for("127.0.0.1:7000", files, None, False)
+    old = security.server, security.client, security.certificate_ends
+    signer = certificates.authority if authority == "own" else trustme.CA()
+    issued = signer.issue_cert(host, not_before=datetime.now(UTC) + timedelta(days=begins))
+    certificates.write("renewed.pem", issued.private_key_and_cert_chain_pem)
+    with pytest.raises(SecurityError, match=rf"renewed\.pem.*{problem}"):
+        security.read_certificates()
+    assert not security.read_if_replaced()  # the files may still be changing
+    with pytest.raises(SecurityError, match=problem):
+        security.read_if_replaced()
+    assert not security.read_if_replaced()
+    assert (security.server, security.client, security.certificate_ends) == old
+    monkeypatch.setattr("replidict.security._check_as_peer", lambda *how: None)
+    assert [security.read_if_replaced() for _ in range(2)] == [True, False]
+
+
 def test_new_files_are_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An open node uses new certificates soon after they are there, but none that don't belong together, and goes on
-    without the files."""
+    """An open node soon uses new certificate files. If they are incomplete or deleted, it goes on with the old
+    certificates."""
     monkeypatch.setattr(open_node, "LOOK_EVERY", 0.01)
     certificates = Certificates(tmp_path)
     files = certificates.issue("node", "127.0.0.1", days=100)
@@ -144,7 +175,7 @@ def test_new_files_are_noticed(
 
 
 def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp_path: Path) -> None:
-    """An encrypted key is refused; OpenSSL does not stop the program to ask for a password."""
+    """An encrypted key is refused, and OpenSSL does not wait for a password."""
     key = serialization.load_pem_private_key(certificates.authority.private_key_pem.bytes(), None)
     form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
     (tmp_path / "locked.key").write_bytes(key.private_bytes(*form, serialization.BestAvailableEncryption(b"password")))
@@ -161,7 +192,7 @@ def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp
 
 
 def test_names_are_several() -> None:
-    """A single str for `names` would be taken for its letters, so it is refused."""
+    """A single str for `names` is refused, because its letters would be taken for names."""
     with pytest.raises(ValueError, match="names"):
         TLS(cert="a", key="b", ca="c", names="replidict")  # type: ignore[arg-type]
     assert TLS(cert="a", key="b", ca="c", names=["x"]).names == ("x",)
@@ -190,7 +221,8 @@ def test_names_are_several() -> None:
     ],
 )
 def test_certificate_names(held: list[tuple[str, str]], host: str, names: tuple[str, ...], good: bool) -> None:
-    """A certificate is for a node only if a subject alternative name is its host or one of the listed names."""
+    """A certificate is valid for a node only if a subject alternative name is the node's host or one of the listed
+    names."""
     assert certificate_is_for({"subjectAltName": held}, host, names) is good
     assert not certificate_is_for({"subject": ((("commonName", host),),)}, host, names)
 
@@ -207,7 +239,8 @@ def test_certificate_names(held: list[tuple[str, str]], host: str, names: tuple[
     ],
 )
 def test_addresses(address: str, parts: tuple[str, int]) -> None:
-    """An address is a host and a port, and IPv6 stands in brackets. Each has one spelling, on every Python."""
+    """An address is a host and a port, with brackets around an IPv6 host. Different spellings give the same address, on
+    every Python version."""
     assert split_address(address) == parts
     assert split_address(member_of(address)) == parts
 
@@ -219,6 +252,6 @@ def test_addresses(address: str, parts: tuple[str, int]) -> None:
      "\uff10:7000", "a\nb:7000", "http://host:7000"],
 )  # fmt: skip
 def test_bad_addresses(address: str) -> None:
-    """What peers could not call is no address, and the error shows what one looks like."""
+    """An address that peers can't connect to is refused, and the error shows a correct one."""
     with pytest.raises(ReplidictError, match=r"10\.0\.0\.1:7000"):
         split_address(address)

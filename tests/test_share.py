@@ -1,4 +1,5 @@
-"""One dict for all processes of a machine: the same promises for each, whoever runs the node, and whoever dies."""
+"""Processes of one machine share a dict, with the same guarantees for each, whichever runs the node and whichever
+dies."""
 
 from __future__ import annotations
 
@@ -59,7 +60,8 @@ from tests.test_lifecycle import in_child
 
 
 def test_what_is_applied_is_committed(tmp_path: Path) -> None:
-    """The status of an attached process never has more applied than committed, right after a write either."""
+    """In the status of an attached process, `applied_index` is never above `commit_index`, not even right after a
+    write."""
     with opened(tmp_path / "d"), opened(tmp_path / "d") as other:
         for number in range(20):
             other["k"] = number
@@ -68,7 +70,8 @@ def test_what_is_applied_is_committed(tmp_path: Path) -> None:
 
 
 def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
-    """A program with larger options than the node has is told that its write is too large, and can go on writing."""
+    """If a program's options allow larger values than the node's, the error says that the write is too large, and the
+    program can go on writing."""
     larger = Options(durability="process", max_value_bytes=64 * 2**20)
     with opened(tmp_path / "d") as d, opened(tmp_path / "d", options=larger) as other:
         with pytest.raises(EncodingError, match=r"not applied: .* more than the node accepts"):
@@ -80,7 +83,7 @@ def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_processes_share(tmp_path: Path, method: str) -> None:
-    """Processes of every kind use one dict, and it goes on when the one that ran the node leaves."""
+    """Processes can share a dict however they were started. If the host leaves, another process becomes the host."""
     with workers(tmp_path / "d", method, method) as (first, second):
         assert (first.do(role), second.do(role)) == ("host", "attached")
         first.do(methodcaller("set", "k", 1))
@@ -92,8 +95,8 @@ def test_processes_share(tmp_path: Path, method: str) -> None:
 
 
 def test_forked_children_attach(tmp_path: Path) -> None:
-    """A child of the process that runs the node, and one of an attached process, use the dict as it is: they attach on
-    first use, and leave the parent's alone."""
+    """A forked child can use the dict of its parent as it is: the child attaches on first use, and does not disturb the
+    parent."""
     with opened(tmp_path / "d") as host, opened(tmp_path / "d") as other:
         host["a"] = 1
 
@@ -107,7 +110,7 @@ def test_forked_children_attach(tmp_path: Path) -> None:
 
 
 def test_coroutines_wait_for_the_copy_beside_others(tmp_path: Path) -> None:
-    """In a child that can't reach the host yet, coroutines that use the dict wait, and the event loop goes on."""
+    """If a forked child can't reach the host yet, its coroutines wait without blocking the event loop."""
     attach = tmp_path / "d" / "attach"
     with opened(tmp_path / "d", timeout=10) as d:
         d["k"] = 1
@@ -133,7 +136,7 @@ def test_coroutines_wait_for_the_copy_beside_others(tmp_path: Path) -> None:
 
 
 def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Event streams that are asked for at once, in a child that can't reach the host yet, are no more than allowed."""
+    """Event streams that are requested before a forked child can reach the host count towards the limit."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 1)
     attach = tmp_path / "d" / "attach"
     with opened(tmp_path / "d", timeout=10) as d:
@@ -152,8 +155,8 @@ def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch:
 
 
 def test_what_a_parent_holds_is_not_its_childs(tmp_path: Path) -> None:
-    """Locks, leases and watches are the parent's: in the child they are lost or closed, and a lock can be used anew, in
-    the name of the child."""
+    """A forked child does not inherit locks, leases or watches: there they are lost or closed. It can acquire an unused
+    lock object of its parent, under its own name."""
     with opened(tmp_path / "d") as d, d.lock("x") as held, d.lease() as lease, d.watch() as watch:
         lock = d.lock("y")
 
@@ -175,7 +178,7 @@ def test_what_a_parent_holds_is_not_its_childs(tmp_path: Path) -> None:
 
 
 def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
-    """A child that cleans up as its parent would waits for no thread of its parent, which goes on leading."""
+    """If a forked child calls `stop` on its parent's candidate, this returns at once, and the parent still leads."""
     with opened(tmp_path / "d", timeout=100.0) as d:
         candidate = d.run_as_leader("x", lambda held: held.lost.wait())
         wait_until(lambda: candidate.is_leader, "it leads")
@@ -185,7 +188,7 @@ def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
 
 
 def test_a_dead_process_holds_no_lease(tmp_path: Path) -> None:
-    """A killed process's lease and lock are gone within a second, though their ttl is a minute."""
+    """When a process is killed, its lease and its lock end within seconds, although their ttl is a minute."""
     with opened(tmp_path / "d") as d, workers(tmp_path / "d", "spawn") as (worker,):
         worker.do(_hold)
         assert d.get("mine", linearizable=True) == 1
@@ -198,7 +201,7 @@ def test_a_dead_process_holds_no_lease(tmp_path: Path) -> None:
 
 
 def test_who_dies_under_the_next_node(tmp_path: Path) -> None:
-    """A lock that was granted by one process of the node is gone at once with its holder, who dies under the next."""
+    """If the node was restarted after it had granted a lock, the lock still ends at once when its holder is killed."""
     path = tmp_path / "d"
     with workers(path, "spawn") as (holder,), opened(path) as d:
         holder.do(_hold)
@@ -220,7 +223,8 @@ def _hold(d: Dict) -> None:
 
 
 def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
-    """Locks, leases and watches go on when the process of the node was killed, without a gap."""
+    """Locks, leases and watches survive when the process that runs the node is killed, and the watch misses no
+    change."""
     path = tmp_path / "d"
     with (
         workers(path, "spawn") as (other,),
@@ -241,8 +245,8 @@ def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
 
 
 def test_the_copy_is_the_state(tmp_path: Path) -> None:
-    """What an attached process holds is all that the node holds, sessions, leases and locks included: both have the
-    same digest at the same entry, whether the copy has followed the log or was sent the state."""
+    """An attached process has the same state as the node, including sessions, leases and locks. Their digests at the
+    same index are equal, whether the copy has followed the log or was sent the state."""
     path = tmp_path / "d"
     with served(path) as host, opened(path) as early, host.lease(), early.lock("x"), early.semaphore("y", 2):
         early.update(dict.fromkeys(range(2000), "v" * 1000))
@@ -262,8 +266,8 @@ def _digest(node: LocalNode) -> tuple[int, bytes]:
 
 @pytest.mark.parametrize("retain", [10, 20_000])
 def test_one_that_lags(tmp_path: Path, retain: int) -> None:
-    """A process that was stopped for a while goes on from the log, and its watch misses nothing. If the log was cut off
-    meanwhile it is sent the state: then the watch is told that it has lost something, and nothing wrong."""
+    """A process that was suspended catches up from the log, and its watch misses nothing. If the log no longer goes
+    back that far, the process is sent the state, and its watch raises `HistoryLost`."""
     options = Options(durability="process", log_retain=retain)
     with opened(tmp_path / "d", options=options) as d, workers(tmp_path / "d", "spawn", options=options) as (worker,):
         worker.do(begin_watch)
@@ -277,7 +281,7 @@ def test_one_that_lags(tmp_path: Path, retain: int) -> None:
 
 
 def test_a_socket_that_was_left_behind(tmp_path: Path) -> None:
-    """What a killed process left in the directory is replaced by the next one that runs the node."""
+    """The next process that runs the node replaces the sockets that a killed one left in the directory."""
     path = tmp_path / "d"
     path.mkdir()
     for name in (unix.NAME, f"{unix.NAME}.new"):
@@ -291,7 +295,7 @@ def test_a_socket_that_was_left_behind(tmp_path: Path) -> None:
 
 
 def test_a_long_path(tmp_path: Path) -> None:
-    """A directory whose path is longer than a socket's name may be is shared as any other."""
+    """A directory can be shared even if its path is too long for a Unix socket."""
     path = tmp_path / ("x" * 100) / ("y" * 100)
     with opened(path) as host, opened(path) as other:
         other["a"] = 1
@@ -300,7 +304,7 @@ def test_a_long_path(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_another_user_is_refused(tmp_path: Path) -> None:
-    """A process of another user is not heard, even where the modes of files would let it in."""
+    """A process of another user is refused, even if the file modes would let it connect."""
     path = tmp_path / "d"
     with opened(path) as d:
         d["a"] = 1
@@ -322,7 +326,7 @@ def test_another_user_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_a_child_that_has_become_another_user(tmp_path: Path) -> None:
-    """A worker that gives up being root, after the dict was opened, is told that this is in the way."""
+    """If a worker gives up root after the dict was opened, the error says that it now runs as another user."""
     with opened(tmp_path / "d") as d:
 
         def use() -> object:
@@ -334,8 +338,8 @@ def test_a_child_that_has_become_another_user(tmp_path: Path) -> None:
 
 
 def test_only_one_program_knows_the_address(tmp_path: Path) -> None:
-    """A process that was opened without `address` uses the node of a cluster's member, and starts it again if need be:
-    what that takes is told by the node."""
+    """Only one program has to know the address and the secret. The others use the same node without them, and can
+    restart it."""
     (address,) = free_addresses(1)
     path = tmp_path / "d"
     with opened(path, address=address, secret="a secret of theirs") as first, opened(path) as other:
@@ -349,7 +353,7 @@ def test_only_one_program_knows_the_address(tmp_path: Path) -> None:
 
 
 def test_attach(tmp_path: Path) -> None:
-    """`attach` waits for a node, and uses it; it makes neither a node nor a directory."""
+    """`attach` waits for a node to use. It creates neither a node nor a directory."""
     path = tmp_path / "d"
     with pytest.raises(ReplidictError, match="no process on this machine"):
         ReplicatedDict[Any, Any].attach(path, timeout=0.1)
@@ -362,14 +366,15 @@ def test_attach(tmp_path: Path) -> None:
 
 
 def test_another_node_in_the_directory(tmp_path: Path) -> None:
-    """A process whose node was replaced by another one mixes the two in no way: it stops, and says so."""
+    """If another node has taken the place of the one in the directory, an attached process stops with an error, and
+    never mixes the two."""
     path = tmp_path / "d"
     with opened(path) as other:
         other["a"] = 1
         reasons: list[ReplidictError] = []
         other.on_stop(reasons.append)
         node = running(path)
-        os.kill(node, signal.SIGSTOP)  # it notices late
+        os.kill(node, signal.SIGSTOP)  # so it notices late
         shutil.rmtree(path)
         with opened(path) as d:
             d["b"] = 2
@@ -381,7 +386,7 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
 
 
 def test_a_directory_that_is_not_shared(tmp_path: Path) -> None:
-    """No other process can attach to a node that is not shared. The error says what to do."""
+    """No other process can attach to a node that is not shared, and the error says what to do."""
     with opened(tmp_path / "d", share=False) as d:
         with pytest.raises(ReplidictError, match="give share=True there, too"):
             opened(tmp_path / "d", timeout=0.3)
@@ -391,7 +396,7 @@ def test_a_directory_that_is_not_shared(tmp_path: Path) -> None:
 
 
 def test_administration_of_an_attached_process(tmp_path: Path) -> None:
-    """Members, their changes and backups are had by way of the process that runs the node, with the same errors."""
+    """An attached process can list and change the members and make backups, with the same errors as the host."""
     (address, other_address) = free_addresses(2)
     with opened(tmp_path / "d", address=address) as host, opened(tmp_path / "d") as other:
         host.wait_ready()
@@ -409,8 +414,8 @@ def test_administration_of_an_attached_process(tmp_path: Path) -> None:
 
 
 def test_one_of_those_that_use_the_dict_is_the_host(tmp_path: Path) -> None:
-    """Whoever only has the dict open, as the first process of `gunicorn --preload`, is not the one that does what is to
-    be done once. When it begins to use the dict, the other remains the host."""
+    """A process that has only opened the dict, like the first process of `gunicorn --preload`, does not become the
+    host. If it begins to use the dict, the other process remains the host."""
     with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
         assert second.get("a") is None
         assert role(second) == "host"
@@ -419,8 +424,8 @@ def test_one_of_those_that_use_the_dict_is_the_host(tmp_path: Path) -> None:
 
 
 def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One process too many is told why it can't attach, whether it opens the dict or has it from its parent. It gets in
-    when another one leaves."""
+    """If too many processes share the dict, the error of the next one says so, whether it opens the dict or inherits
+    it. It can attach when another process leaves."""
     monkeypatch.setattr(attached_processes, "MOST", 2)
     with opened(tmp_path / "d", share=False) as host:
         let_attach(host)
@@ -436,7 +441,8 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process that runs the node may see another file system, and write the backup there."""
+    """If the process that runs the node writes the backup to a file system that the program does not see, the error
+    says so."""
 
     def make_elsewhere(backups: Backups, path: Path) -> Backup:
         return replace(make(backups, tmp_path / "elsewhere"), path=Path(path))
@@ -451,7 +457,7 @@ def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize("other", [False, True])
 def test_exit_without_close(tmp_path: Path, other: bool) -> None:
-    """A program that never closes its dict, nor those of its children, ends; nothing is left in the directory."""
+    """A program and its forked child can exit without closing the dict. They leave no socket in the directory."""
     program = f"""
 import os
 from replidict import ReplicatedDict
@@ -470,7 +476,7 @@ assert d.get("b", linearizable=True) == 2
 
 
 def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that attaches gets the state once, however much is written while it takes that over."""
+    """A process that attaches is sent the state only once, however much is written while it loads the state."""
     begun, loading, written = list[int](), threading.Event(), threading.Event()
     begin, load = AttachedProcesses._begin_state, AttachedCopy._load
 
@@ -502,7 +508,7 @@ def test_a_copy_is_made_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_an_answer_may_come_in_parts() -> None:
-    """What arrives in two pieces is one answer."""
+    """An answer that arrives in two pieces is put together."""
     ours, theirs = socket.socketpair()
     answer = frame(b"x" * 1000)
     with ours, theirs, ThreadPoolExecutor(1) as thread:
@@ -514,7 +520,7 @@ def test_an_answer_may_come_in_parts() -> None:
 
 
 def test_half_an_answer_is_none() -> None:
-    """The answer of a process that dies in the middle of it does not count."""
+    """If a process dies while it answers, the incomplete answer is ignored."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(frame(b"x" * 1000)[:300])

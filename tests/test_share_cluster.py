@@ -1,4 +1,4 @@
-"""Processes that share a node of a cluster: what becomes of what they do when another node leads."""
+"""Processes that share a node of a cluster go on when another node becomes the leader."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from replidict import ReadTimeout
 from replidict.api.internals import let_attach
 from replidict.node import proposals
 from replidict.node.attached_copy import HostConnection
+from replidict.server import attached_processes
 from replidict.threads import Latch, clock
 from tests.clusters import Dict, cluster, credentials, host_of, leader_of, node_of, wait_for_leader, wait_until
 from tests.share_support import QUICK, opened, served
@@ -27,14 +28,14 @@ MIB = 2**20
 
 @contextmanager
 def standing_still(d: Dict) -> Iterator[None]:
-    """The node of this dict does nothing."""
+    """Block the thread of this dict's node."""
     begun, over = Latch(), Latch()
 
     def stand() -> None:
         begun.set()
         over.wait()
 
-    node_of(d).call(stand)
+    d._host.node.call(stand)
     begun.wait()
     try:
         yield
@@ -48,7 +49,7 @@ def attached_to(d: Dict) -> Dict:
 
 @contextmanager
 def served_cluster(root: Path) -> Iterator[list[Dict]]:
-    """Three nodes of this process, where a test can look into them, which serve other processes as well."""
+    """Run three nodes in this process, so that a test can inspect them, and let other processes attach to them."""
     with cluster(root, options=QUICK, timeout=LONG) as nodes:
         for node in nodes:
             let_attach(node)
@@ -57,13 +58,13 @@ def served_cluster(root: Path) -> Iterator[list[Dict]]:
 
 @pytest.fixture
 def no_retry_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing is sent again only because much time has passed."""
+    """Never send anything again merely because time has passed."""
     monkeypatch.setattr(proposals, "RETRY_AFTER", 1e9)
 
 
 @pytest.mark.usefixtures("no_retry_by_time")
 def test_sent_again_to_the_next_leader(tmp_path: Path) -> None:
-    """What an attached process has sent to a leader that never hears it is sent again, to the next one."""
+    """If a leader never handles a write of an attached process, the write is sent again to the next leader."""
     with served_cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         host = next(node for node in nodes if node is not leader)
@@ -76,8 +77,8 @@ def test_sent_again_to_the_next_leader(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_retry_by_time")
 def test_sent_again_to_the_next_host(tmp_path: Path) -> None:
-    """A process whose node was started again, and has no leader yet, sends when it has one: what the last node process
-    said of its way to the leader counts no more."""
+    """If the restarted node has no leader yet, a process sends its write as soon as there is one, whatever the previous
+    node process had said about the leader."""
     with served_cluster(tmp_path) as nodes:
         host, *others = nodes
         how = {"address": host.status().address, "peers": host.status().peers, **credentials()}
@@ -94,7 +95,7 @@ def test_sent_again_to_the_next_host(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_retry_by_time")
 def test_sent_when_there_is_room(tmp_path: Path) -> None:
-    """What finds the way to the leader full is sent when that has room again, once."""
+    """If the connection to the leader is full, writes are sent when there is room again, and applied once."""
     with served_cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         wait_for_leader(nodes)
@@ -121,8 +122,23 @@ def test_sent_when_there_is_room(tmp_path: Path) -> None:
             assert [int(d.increment("n")) for d in crowd] == list(range(9, 17))
 
 
+def test_a_busy_process_hears_of_the_next_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A process that is still receiving large values learns of a new leader as soon as it has received them."""
+    monkeypatch.setattr(attached_processes, "STANDING_EVERY", 1e9)
+    with served_cluster(tmp_path) as nodes, attached_to(nodes[0]) as d:
+        leader = leader_of(nodes)
+        d["a"] = 1
+        with standing_still(d):
+            for number in range(3):
+                nodes[0][number] = bytes(4_000_000)
+            leader.transfer_leadership()
+            wait_until(lambda: nodes[0].status().leader not in (None, leader.status().address), "another one leads")
+        wait_until(lambda: d.status().leader == nodes[0].status().leader, "the process knows who leads")
+
+
 def test_bounded_reads_without_a_question(tmp_path: Path) -> None:
-    """A read that may be stale asks nobody if the node has said lately enough how fresh the copy is; else it asks."""
+    """A read with `max_staleness` sends no message if the node has recently said how fresh the copy is. Otherwise it
+    asks."""
     with served_cluster(tmp_path) as nodes, attached_to(nodes[0]) as d:
         d["a"] = 1
         wait_until(lambda: d._host.node.engine.read_index.fresh_as_of > 0, "the node has said how fresh the copy is")
@@ -135,8 +151,8 @@ def test_bounded_reads_without_a_question(tmp_path: Path) -> None:
 
 
 def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
-    """What the node says of a copy holds up to then, and not for what is written later; what it says of a state that
-    the copy has not reached yet is not believed of the copy."""
+    """A copy is known to be complete only up to the time that the node has named. If the copy has not yet applied the
+    entries that the node meant, its freshness is unknown."""
     with served(tmp_path / "d") as host, attached_to(host) as d:
         host["a"] = 1
         link = d._host.node.engine

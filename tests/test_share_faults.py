@@ -1,4 +1,4 @@
-"""Processes that share a dict while the machine is not as it should be."""
+"""Processes share a dict while something is wrong with the machine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from operator import methodcaller
 from pathlib import Path
@@ -30,6 +30,7 @@ from replidict.server import attached_processes
 from replidict.storage import directory
 from replidict.transport import unix
 from replidict.transport.framing import frame
+from replidict.version import LEVEL
 from tests.clusters import Dict, free_addresses, no_descriptor_left, node_of, wait_until
 from tests.processes import stop
 from tests.share_support import QUICK, WITHIN, count, opened, running, served, workers
@@ -38,7 +39,7 @@ from tests.share_support import helpers_of_multiprocessing as helpers_of_multipr
 
 @contextmanager
 def stopped(pid: int) -> Iterator[None]:
-    """A process that stands still meanwhile."""
+    """Suspend a process."""
     stop(pid)
     try:
         yield
@@ -47,8 +48,8 @@ def stopped(pid: int) -> Iterator[None]:
 
 
 def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """While the process that runs the node is stopped, every call of the others ends in its time, and says why; and so
-    does closing, with a read under way."""
+    """While the process that runs the node is suspended, calls of the other processes end in time, and the errors say
+    why. `close` returns, too."""
     with workers(tmp_path / "d", "spawn", share=False) as (host,):
         host.do(let_attach)
         with opened(tmp_path / "d", timeout=0.5) as d:
@@ -68,7 +69,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
 
 
 def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only so much is queued for a process that reads nothing, however long that lasts."""
+    """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
     monkeypatch.setattr(attached_processes, "STANDING_EVERY", 0.0)
     with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as host:
@@ -77,16 +78,26 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
             suspended.setblocking(True)
             suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))
             serving = node_of(host).after_step.__self__  # type: ignore[union-attr]
-            wait_until(lambda: bool(serving.pids), "it is attached")
+            wait_until(lambda: bool(serving.status().attached), "it is attached")
             (process,) = serving._processes.values()
             for number in range(3_000):
                 host["k"] = number
             assert 10_000 < process.connection.queued < 25_000
 
 
-def test_a_value_that_does_not_fit_on_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large value is refused while there is still room for small ones. After deletes, large ones fit again."""
-    path, large = tmp_path / "d", bytes(4_000_000)
+def test_a_program_of_an_earlier_release(tmp_path: Path) -> None:
+    """Once all members run this release, a program of 0.2.0 is told to upgrade. It would stop at the next new entry."""
+    with served(tmp_path / "d") as host:
+        wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
+        with unix.call(tmp_path / "d") as old:
+            said = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, "0.2.0", os.getpid())), 60)
+    assert b"release 0.2.0" in said and b"upgrade it" in said
+
+
+@pytest.fixture
+def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dict]:
+    """A node that serves other processes, with a simulated disk of 30 MiB, which must never become full."""
+    path = tmp_path / "d"
 
     def small_disk(_: Path) -> tuple[int, int]:
         free = 30 * 2**20 - sum(each.stat().st_size for each in path.iterdir())
@@ -95,29 +106,79 @@ def test_a_value_that_does_not_fit_on_the_disk(tmp_path: Path, monkeypatch: pyte
 
     least: list[int] = []
     monkeypatch.setattr(directory, "reserve_of", small_disk)
-    with ReplicatedDict[Any, Any](path, options=QUICK) as host:
-        let_attach(host)
-        with opened(path) as d:
-            with pytest.raises(DiskFull, match="disk of this node is full"):
-                for number in range(10):
-                    d[number] = large
-            d["small"] = 1
-            for number in [each for each in d if each != "small"]:
-                del d[number]
-
-            def fits() -> bool:
-                try:
-                    d["again"] = large
-                except DiskFull:
-                    return False
-                return True
-
-            wait_until(fits, "there is room again")
+    with served(path) as host:
+        yield host
     assert min(least) > 0
 
 
+def test_a_value_that_does_not_fit_on_the_disk(nearly_full: Dict) -> None:
+    """A large value is refused while there is still room for small ones. After deletes, large ones fit again."""
+    large = bytes(4_000_000)
+    with opened(nearly_full._host.path) as d:
+        with pytest.raises(DiskFull, match="disk of this node is full"):
+            for number in range(10):
+                d[number] = large
+        d["small"] = 1
+        for number in [each for each in d if each != "small"]:
+            del d[number]
+
+        def fits() -> bool:
+            try:
+                d["again"] = large
+            except DiskFull:
+                return False
+            return True
+
+        wait_until(fits, "there is room again")
+
+
+def test_a_value_that_is_only_returned_needs_no_room(nearly_full: Dict) -> None:
+    """`setdefault` returns a large value although there is no room for another one."""
+    nearly_full["large"] = bytes(4_000_000)
+    with pytest.raises(DiskFull):
+        for number in range(10):
+            nearly_full[number] = bytes(4_000_000)
+    assert len(nearly_full.setdefault("large", b"")) == 4_000_000
+
+
+def test_values_that_do_not_fit_on_the_disk_together(nearly_full: Dict) -> None:
+    """If several processes write at once, and the disk has room for each value but not for all, some are refused."""
+    with ExitStack() as stack:
+        crowd = [stack.enter_context(opened(nearly_full._host.path)) for _ in range(10)]
+        for d in crowd:
+            d["small"] = 1
+        written = [d.submit(number, bytes(4_000_000)) for number, d in enumerate(crowd)]
+        assert {type(each.exception()) for each in written} == {type(None), DiskFull}
+        crowd[0]["small"] = 2
+
+
+def test_a_full_disk_keeps_no_lock(nearly_full: Dict) -> None:
+    """A lock is released although a value in the same batch does not fit."""
+    gate = threading.Event()
+    with ExitStack() as stack, ThreadPoolExecutor(10) as threads:
+        crowd = [stack.enter_context(opened(nearly_full._host.path)) for _ in range(10)]
+        with pytest.raises(DiskFull):
+            for number in range(10):
+                crowd[0][f"large {number}"] = bytes(4_000_000)
+        locks = [d.lock(f"lock {number}") for number, d in enumerate(crowd)]
+        for d, lock in zip(crowd, locks, strict=True):
+            lock.acquire()
+            stack.enter_context(
+                d.lock(f"held by {lock.name}")
+            )  # a lock ends with its lease, which this one keeps alive
+            d._host.node.call(gate.wait)
+        written = [d.submit(number, bytes(900_000)) for number, d in enumerate(crowd)]
+        released = [threads.submit(lock.release) for lock in locks]
+        wait_until(lambda: all(len(d._host.node.proposals._queue) == 2 for d in crowd), "both are queued")
+        gate.set()
+        assert {type(each.exception()) for each in written} == {type(None), DiskFull}
+        assert [each.result() for each in released] == [None] * 10
+        assert len(crowd[0].locks()) == 10
+
+
 def test_nobody_runs_the_node(tmp_path: Path) -> None:
-    """A process that can only attach says that nobody runs the node any more, and not that peers are missing."""
+    """If no process runs the node any more, the errors of a process that can only attach say so, and don't blame
+    missing peers."""
     (address,) = free_addresses(1)
     with workers(tmp_path / "d", "spawn", address=address, share=False) as (host,):
         host.do(let_attach)
@@ -132,8 +193,8 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
 
 
 def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While nobody tells a node that was killed whether its copy is as new as what it has shown, the processes that
-    share it can't read; but they see its state, and make a backup."""
+    """A node that was killed needs a leader to know whether its copy is as recent as what it has shown before. Until
+    then, the processes that share it can't read, but they see its status and can make a backup."""
     with served(tmp_path / "d") as host:
         host["a"] = 1
     monkeypatch.setattr(RaftNode, "_is_as_new", lambda self: False)
@@ -150,7 +211,7 @@ def test_a_node_without_a_leader_after_a_crash(tmp_path: Path, monkeypatch: pyte
 
 
 def test_no_descriptor_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A process that can open no file when the one that ran the node dies continues as soon as it can."""
+    """If a process can't open any files when the node's process dies, it continues as soon as it can."""
     with opened(tmp_path / "d", timeout=30.0) as d:
         count(d, "n", 3)
         node = running(tmp_path / "d")
@@ -164,7 +225,7 @@ def test_no_descriptor_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) ->
 
 @contextmanager
 def only_sending(d: Dict) -> Iterator[None]:
-    """The copy of this dict falls behind. What it writes meanwhile is sent, but it hears nothing, not even answers."""
+    """Let the copy of this dict fall behind: its writes are sent, but it receives nothing, not even answers."""
     node = d._host.node
     begun, over = threading.Event(), threading.Event()
 
@@ -182,7 +243,7 @@ def only_sending(d: Dict) -> Iterator[None]:
 
 
 def forget_the_log(d: Dict) -> None:
-    """The node of this dict has nothing left of its log that it has now."""
+    """Write until the node has deleted all entries that are in its log now."""
     log, applied = node_of(d).store.log, d.status().applied_index
     while log.start.index < applied:
         d["large"] = bytes(2**21)
@@ -190,8 +251,8 @@ def forget_the_log(d: Dict) -> None:
 
 @pytest.mark.parametrize("taken_away", [False, True])
 def test_a_lock_whose_grant_is_not_heard_of(tmp_path: Path, taken_away: bool) -> None:
-    """A process that lags so much that it is sent the state, and not the log, learns from that whether the lock that it
-    asked for is its own: it was granted after a wait, or was taken away since."""
+    """A process that lags so much that it is sent the state instead of the log learns from the state whether it has the
+    lock that it requested, or whether the lock was granted and then broken."""
     with (
         served(tmp_path / "d", options=replace(QUICK, log_retain=10)) as d,
         opened(tmp_path / "d") as late,
@@ -201,7 +262,7 @@ def test_a_lock_whose_grant_is_not_heard_of(tmp_path: Path, taken_away: bool) ->
         first, second = d.lock("x", ttl=WITHIN), late.lock("x", ttl=WITHIN)
         assert first.acquire()
         with only_sending(late):
-            d["large"] = bytes(2**21)  # more than the connection takes
+            d["large"] = bytes(2**21)  # more than the connection can queue
             got = pool.submit(second.acquire, timeout=WITHIN)
             wait_until(lambda: d.locks()[0].waiters == 1, "it stands in line")
             first.release()
@@ -221,8 +282,8 @@ def test_a_lock_whose_grant_is_not_heard_of(tmp_path: Path, taken_away: bool) ->
 def test_a_lock_that_is_released_while_its_process_is_forgotten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A process that lags so much that others have taken its place among those that write releases its lock all the
-    same, though it has another lock, and with that its lease."""
+    """If a process lags so much that its session was closed, it can still release a lock, even if another lock keeps
+    its lease alive."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
     with (
         served(tmp_path / "d", options=replace(QUICK, log_retain=10)) as d,
@@ -233,7 +294,7 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
         lock = late.lock("x", ttl=WITHIN)
         assert lock.acquire()
         with only_sending(late):
-            d["large"] = bytes(2**21)  # more than the connection takes
+            d["large"] = bytes(2**21)  # more than the connection can queue
             for n in range(2):
                 with opened(tmp_path / "d") as other:
                     other[n] = n
@@ -248,18 +309,19 @@ _held: list[Lease] = []
 
 
 def take_lease(d: Dict, key: str) -> None:
-    """Store a key for as long as this process has a lease."""
+    """Store a key under a new lease of this process."""
     _held.append(d.lease(ttl=10 * WITHIN))
     d.set(key, 1, lease=_held[-1])
 
 
 def revoke(_: Dict) -> None:
-    """End that lease."""
+    """Revoke that lease."""
     _held.pop().revoke()
 
 
 def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A killed process holds no lease, also if it was just ending it, and that got lost on the way to the leader."""
+    """A killed process holds no lease, even if it was just revoking it and the command was lost on the way to the
+    leader."""
     with served(tmp_path / "d") as d, workers(tmp_path / "d", "spawn") as (other,):
         other.do(take_lease, "a")
         lost = threading.Event()
@@ -277,7 +339,7 @@ def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch:
 
 
 def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
-    """A killed process holds no lease, also if the last other one closes its dict at once."""
+    """A killed process holds no lease, even if the last other process closes its dict right afterwards."""
     with workers(tmp_path / "d", "spawn") as (host,), workers(tmp_path / "d", "spawn") as (other,):
         other.do(take_lease, "a")
         other.kill()
@@ -288,7 +350,7 @@ def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("uid", [1000, 2**31, 2**32 - 2])
 def test_user_ids_of_any_size(uid: int) -> None:
-    """Who is at the other end is told by the system in unsigned numbers."""
+    """The user id of the process at the other end is read as an unsigned number."""
 
     class Credentials(socket.socket):
         def getsockopt(self, *_: Any) -> Any:
@@ -299,7 +361,7 @@ def test_user_ids_of_any_size(uid: int) -> None:
 
 
 def test_a_closed_connection_is_forgotten() -> None:
-    """What waited to be sent to a process that is gone does not stay in memory, nor does anything known of it."""
+    """When a connection is closed, nothing about its process stays in memory, not even unsent data."""
 
     class Process:
         def hear(self, body: bytearray) -> None:
@@ -318,3 +380,19 @@ def test_a_closed_connection_is_forgotten() -> None:
         del process, connection
         assert [each() for each in left] == [None, None]
         poller.poll(0.0)
+
+
+def test_the_last_frames_are_heard() -> None:
+    """A frame that was sent before the other end closed the connection is received, also if something is sent
+    meanwhile: it may say why the node has stopped."""
+    poller, heard = createPoller("auto"), list[bytes]()
+    mine, other = socket.socketpair()
+    mine.setblocking(False)
+    connection = unix.UnixConnection(mine, poller, lambda body: heard.append(bytes(body)))
+    with other:
+        other.sendall(frame(b"why"))
+    connection.send(b"too late")
+    while not connection.dead:
+        poller.poll(1.0)
+    assert heard == [b"why"]
+    connection.close()

@@ -1,4 +1,4 @@
-"""Servers whose processes share a dict: the set-ups of docs/processes.md, as they are run."""
+"""Servers whose processes share a dict, set up as in docs/processes.md."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from tests.serving import COMMAND, Serve, all_closed
 from tests.share_support import running
 
 READY = "takes signals"
-"""What the processes of uWSGI say when they do. A worker that is told to end before goes on, until uWSGI kills it."""
+"""What uWSGI's processes print once they handle signals. A worker that is told to stop earlier goes on until uWSGI
+kills it."""
 HOOKS = ["--hook-master-start", f"print:{READY}", "--hook-accepting", f"print:{READY}"]
 needs_uwsgi = pytest.mark.skipif(
     not Path(servers.UWSGI[0]).exists(), reason="pyuwsgi is not installed: it has wheels for Linux and macOS"
@@ -46,8 +47,8 @@ needs_uwsgi = pytest.mark.skipif(
     ],
 )
 def test_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Workers are killed and recycled under load: no write is lost or doubled, each worker reads its own, and no
-    request is answered with an error of the dict; when the server is told to end, it does, and leaves nothing."""
+    """Workers are killed and recycled under load. No write is lost or applied twice, each worker reads its own writes,
+    and no request fails with an error of the dict. The server stops when it is told to, and leaves nothing behind."""
     plain = [*servers.GUNICORN, "--worker-class", "gevent", *servers.RECYCLED, servers.WSGI]
     monkeypatch.setitem(servers.SERVERS, "gunicorn with gevent as it is", plain)  # the others are patched beforehand
     found = servers.run(tmp_path, seconds=1.0, seed=1, only=name)
@@ -58,7 +59,8 @@ def test_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> N
 
 @contextmanager
 def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
-    """uWSGI, whose three workers take signals; it is told to end, does so, and leaves nothing."""
+    """Run uWSGI with three workers that handle signals. At the end, check that it stops when told to, and leaves
+    nothing behind."""
     (address,) = free_addresses(1)
     host = HostOfWorkers(root, 0, address, **how)
     try:
@@ -71,8 +73,8 @@ def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
 
 
 def await_signals(host: HostOfWorkers, workers: int) -> None:
-    """Wait until the first process of uWSGI, and so many workers since it was started, take signals, and the first one
-    knows of the others: it would not end one whose number it has not written down."""
+    """Wait until uWSGI's first process, and this many workers since its start, handle signals, and the first process
+    has recorded the workers. It would not stop a worker that it has not recorded."""
     wait_until(lambda: host.log.read_text().count(f"\n{READY}") == 1 + workers, "they take signals", 60)
     wait_until(lambda: host.log.read_text().count("awned uWSGI worker") == workers, "they are known", 60)
 
@@ -80,19 +82,20 @@ def await_signals(host: HostOfWorkers, workers: int) -> None:
 @needs_uwsgi
 @pytest.mark.parametrize("options", [[], ["--lazy-apps"]])
 def test_uwsgi_worker_ends_whichever_thread_is_told(tmp_path: Path, options: list[str]) -> None:
-    """A signal that the system gives to a thread of the dict ends the worker as any other does."""
+    """A signal stops a worker even if the system delivers it to a thread of the dict."""
     with uwsgi(tmp_path, *options) as host:
         pid = host.ask("/count", key="n")["pid"]
         thread = max(map(int, os.listdir(f"/proc/{pid}/task")))
         assert thread != pid
-        os.kill(thread, signal.SIGTERM)  # one alone: uWSGI may hang when a second one comes while it exits
+        os.kill(thread, signal.SIGTERM)  # only one: uWSGI may hang if a second one arrives while it exits
         wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
         await_signals(host, 4)
 
 
 @needs_uwsgi
 def test_uwsgi_without_share(tmp_path: Path) -> None:
-    """A dict that the master of uWSGI has opened is the master's: the workers say so, and end when they are told to."""
+    """If uWSGI's master has opened a dict without `share`, the workers can't use it. The error says so, and they stop
+    when told to."""
     with uwsgi(tmp_path, share=False) as host:
         said = host.ask("/count", key="n")
         assert said["error"] == "ClosedError" and "belongs to the parent process" in said["text"]
@@ -100,8 +103,8 @@ def test_uwsgi_without_share(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("share", [False, True])
 def test_uwsgi_without_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: bool) -> None:
-    """Where uWSGI runs no threads (old releases must be told to), a dict says what to give, and lets go of its
-    directory."""
+    """If uWSGI runs without threads, as old releases do by default, the error says which option to give, and the
+    directory is not left locked."""
     with monkeypatch.context() as patch, pytest.raises(ReplidictError, match="--enable-threads"):
         patch.setitem(sys.modules, "uwsgi", SimpleNamespace(has_threads=0))
         ReplicatedDict[Any, Any](tmp_path / "d", share=share)["a"] = 1
@@ -111,8 +114,8 @@ def test_uwsgi_without_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_before_uwsgi_forks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: bool) -> None:
-    """In the process from which uWSGI forks its workers a dict starts no thread before it is used, and then it says
-    what that means."""
+    """In the process from which uWSGI forks its workers, a dict starts no thread until it is used. Then it warns, and
+    names the option to give."""
     master = SimpleNamespace(has_threads=1, worker_id=lambda: 0, masterpid=os.getpid, numproc=3)
     monkeypatch.setitem(sys.modules, "uwsgi", master)
     before = threading.active_count()
@@ -141,7 +144,7 @@ with daemon.DaemonContext(working_directory=os.getcwd()):
 
 @pytest.mark.parametrize("used", [False, True])
 def test_daemon(tmp_path: Path, used: bool) -> None:
-    """A daemon, which was forked and has closed all files of its parent, uses the dict that was opened before."""
+    """A daemon can use a dict that was opened before it was forked, although it has closed all inherited files."""
     subprocess.run([sys.executable, "-c", DAEMON.format(used=used)], cwd=tmp_path, check=True, timeout=60)
     with ReplicatedDict[Any, Any](tmp_path / "d", share=True) as d:
         wait_until(lambda: "daemon" in d, "the daemon has written", 60)
@@ -166,7 +169,7 @@ with ReplicatedDict("d", share=True) as d:
 
 
 def test_gevent(tmp_path: Path) -> None:
-    """With gevent, whose greenlets go on in a forked child, that uses the dict, too, and its parent goes on."""
+    """With gevent, both a forked child and its parent can use the dict, although the child inherits the greenlets."""
     done = subprocess.run(
         [sys.executable, "-c", GEVENT], cwd=tmp_path, check=False, timeout=60, capture_output=True, text=True
     )
@@ -177,8 +180,8 @@ def test_gevent(tmp_path: Path) -> None:
 
 
 def test_workers_beside_serve(tmp_path: Path) -> None:
-    """A worker attaches to the node of `replidict serve`, is listed by `replidict status`, and waits for it while it is
-    started again."""
+    """A worker attaches to the node of `replidict serve`, is listed by `replidict status`, and waits while `serve` is
+    restarted."""
     at, http = free_addresses(2)
     serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
     with all_closed([serve]):
@@ -197,7 +200,8 @@ def test_workers_beside_serve(tmp_path: Path) -> None:
 
 
 def test_serve_takes_the_node_over(tmp_path: Path) -> None:
-    """`serve` runs the node from then on that a program has started, and the program writes on, each write once."""
+    """`serve` takes over a node that a program has started. The program goes on writing, and each write is applied
+    once."""
     at, http = free_addresses(2)
     serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
     with (

@@ -1,4 +1,4 @@
-"""`replidict.testing.simulate`: it finds what is wrong with a program, passes what is right, and replays."""
+"""`replidict.testing.simulate` finds the errors of a program, passes correct programs, and can replay a run."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from replidict.testing import FAULTS, SimulationFailed, simulate
 from tests.simulated_programs import RIGHT, Counting, LockOfAdd, count, in_one_command, read_and_write
 
 SEEDS = range(20)
-"""Within these a fault of a program is found."""
+"""Each faulty program fails with at least one of these."""
 
 A_FEW = range(3)
-"""So many of those are tried for programs without one."""
+"""The seeds for correct programs."""
 
 
 def first_failure(run: Callable[[int], object]) -> SimulationFailed:
@@ -33,7 +33,7 @@ def first_failure(run: Callable[[int], object]) -> SimulationFailed:
 
 
 def test_a_lost_update_is_found_and_replayed() -> None:
-    """A read and a write lose an update; the same seed loses it again, with the same trace."""
+    """A read followed by a write loses an update. The same seed loses it again, with the same trace."""
     failure = first_failure(lambda seed: count(seed, read_and_write))
     assert isinstance(failure.__cause__, AssertionError)
     assert f"seed {failure.seed}: check: AssertionError" in str(failure)
@@ -45,13 +45,14 @@ def test_a_lost_update_is_found_and_replayed() -> None:
 
 @pytest.mark.parametrize("name", RIGHT)
 def test_what_is_right_passes(name: str) -> None:
-    """One command, a transaction, a comparison of revisions lose no update; a lock of the dict has one holder."""
+    """A single command, a transaction and a comparison of revisions lose no update, and a lock of the dict has one
+    holder."""
     for seed in A_FEW:
         RIGHT[name](seed)
 
 
 def test_a_double_holder_is_found() -> None:
-    """A lock made of `add` has two holders when one is held up for longer than its key lives."""
+    """A lock made with `add` has two holders if one is delayed for longer than its key lives."""
     failure = first_failure(lambda seed: simulate(LockOfAdd(), seed=seed))
     assert "AssertionError" in failure.why
     assert failure.why.startswith("program ")
@@ -81,7 +82,7 @@ print(result.digest, sorted(result.faults.items()))
 
 
 def test_a_seed_gives_the_same_run() -> None:
-    """The same seed gives the same trace in another process, whatever its hash seed, down to the pauses of a candidate
+    """The same seed gives the same trace in another process with another hash seed, including the pauses of a candidate
     whose work fails."""
     runs = {
         subprocess.run(
@@ -94,7 +95,7 @@ def test_a_seed_gives_the_same_run() -> None:
 
 
 def test_it_runs_on_every_node_and_again_after_a_crash() -> None:
-    """Each machine runs the workload with its number; after a crash it begins anew, and its process is gone."""
+    """Each machine runs the program with its own number. After a crash the old run is gone, and a new one begins."""
     runs: list[int] = []
     alive: set[int] = set()
 
@@ -115,7 +116,7 @@ def test_it_runs_on_every_node_and_again_after_a_crash() -> None:
 
 
 def test_a_paused_program_stands_still() -> None:
-    """While its machine is paused a program does nothing, and finds afterwards that time has passed."""
+    """While its machine is paused, a program does nothing. Afterwards it sees that time has passed."""
     gaps: list[float] = []
 
     async def program(d: Any, node: int, random: random.Random) -> None:
@@ -132,8 +133,8 @@ def test_a_paused_program_stands_still() -> None:
 
 
 def test_without_faults_nothing_goes_wrong() -> None:
-    """With `faults=()` each node runs the program once, to its end, and `check` gets dicts that are equal. Whatever
-    lasts goes on in simulated time."""
+    """With `faults=()`, each node runs the program once, to its end, and `check` gets equal dicts. Leases and watches
+    work in simulated time."""
     ended: list[int] = []
 
     async def program(d: Any, node: int, random: random.Random) -> None:
@@ -160,8 +161,8 @@ def test_without_faults_nothing_goes_wrong() -> None:
 
 
 def test_what_would_wait_in_real_time_is_refused() -> None:
-    """Each method of `d.sync` that waits, and of `ReplicatedDict` those are all that are not named here, is refused
-    before it does anything: it would wait for what only simulated time can bring."""
+    """`d.sync` refuses every method that waits, before it does anything, because only simulated time could end the
+    wait. These are all methods of `ReplicatedDict` that are not listed here."""
     reads = "aio attach copy get items keys leader locks on_stop restore revision scan snapshot status"
     reads += " stream sub ttl values"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
@@ -193,8 +194,8 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
 
 
 def test_whatever_goes_wrong_is_told() -> None:
-    """An error of workload or check that is none of the dict's ends the run, with its cause; a program that goes round
-    and round is found, too. Errors of the dict have it begin again."""
+    """The run fails if the program or `check` raises an error that is not the dict's, or if the program loops without
+    letting time pass. After an error of the dict, the program begins again."""
     times: list[str] = []
 
     async def broken(d: Any, node: int, random: random.Random) -> None:
@@ -225,7 +226,7 @@ def test_whatever_goes_wrong_is_told() -> None:
 
 
 def test_errors_out_of_a_task_group_are_as_those_of_the_program() -> None:
-    """A program whose tasks end with errors of the dict begins again; a failed assertion in a task is told."""
+    """If tasks end with errors of the dict, the program begins again. A failed assertion in a task fails the run."""
     times: list[int] = []
 
     async def fails(error: Exception) -> None:
@@ -242,8 +243,60 @@ def test_errors_out_of_a_task_group_are_as_those_of_the_program() -> None:
     assert len(times) == 5
 
 
+@pytest.mark.parametrize("callback", [False, True])
+def test_errors_in_the_background_fail_the_run(callback: bool) -> None:
+    """A failed assertion fails the run, even in a callback, or in a task that nobody waits for. An error of the dict in
+    such a task does not."""
+
+    async def fails(error: Exception) -> None:
+        raise error
+
+    def fail() -> None:
+        raise AssertionError("no good")
+
+    async def program(d: Any, node: int, random: random.Random) -> None:
+        background = {asyncio.create_task(fails(NotCommitted("on purpose")))}
+        await asyncio.sleep(1)
+        assert len(background) == 1
+        if node == 1 and callback:
+            asyncio.get_running_loop().call_soon(fail)
+        elif node == 1:
+            background.add(asyncio.create_task(fails(AssertionError("no good"))))
+        await asyncio.sleep(1)
+
+    with pytest.raises(SimulationFailed, match="program 1: AssertionError: no good"):
+        simulate(program, seconds=5, faults=())
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) -> None:
+    """A failed assertion in a background task fails the run at once, even if a variable refers to the task until the
+    program is cancelled or begins again. An assertion whose error the program handles does not."""
+    failures: list[str] = []
+
+    async def fails() -> None:
+        await asyncio.sleep(1)
+        failures.append("no good")
+        raise AssertionError("no good")
+
+    async def program(d: Any, node: int, random: random.Random) -> None:
+        with pytest.raises(AssertionError):
+            await asyncio.wait_for(asyncio.create_task(fails()), 5)
+        task = asyncio.create_task(fails())
+        await asyncio.sleep(2)
+        if restarts:
+            raise NotCommitted("on purpose")
+        await asyncio.Event().wait()
+        await task
+
+    with pytest.raises(SimulationFailed, match="AssertionError: no good"):
+        simulate(program, nodes=1, seconds=20, faults=())
+    assert len(failures) == 2
+
+
 def test_a_cut_cluster_gives_the_errors_of_a_cut_cluster() -> None:
-    """Programs meet NotCommitted and OutcomeUnknown, within the timeouts that they give, in simulated time."""
+    """While the network is partitioned, calls raise `NotCommitted` and `OutcomeUnknown` within their timeouts, in
+    simulated time."""
     met: set[type] = set()
 
     async def program(d: Any, node: int, random: random.Random) -> None:
@@ -266,6 +319,6 @@ def test_a_cut_cluster_gives_the_errors_of_a_cut_cluster() -> None:
     [{"workload": print}, {"nodes": 0}, {"nodes": True}, {"seconds": 0}, {"faults": ["fire"]}, {"faults": "crash"}],
 )
 def test_what_is_no_simulation(wrong: dict[str, Any]) -> None:
-    """A wrong argument is a `ValueError` that names it."""
+    """A wrong argument raises a `ValueError` that names it."""
     with pytest.raises(ValueError, match=f"{next(iter(wrong))}="):
         simulate(**{"workload": Counting(in_one_command), **wrong})

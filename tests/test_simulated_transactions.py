@@ -1,4 +1,5 @@
-"""Transactions under faults, in simulated time: money, duties and seats, and strict serializability (promise 13)."""
+"""Simulates transactions under faults: money, duties and seats stay consistent, and the results are strictly
+serializable."""
 
 from __future__ import annotations
 
@@ -21,8 +22,8 @@ from tests.simulator.bank import simulate_bank
 
 
 def test_transactions_hold_under_faults() -> None:
-    """Under crashes, failing disks, partitions and pauses no state of any node breaks a rule, and what tellers were
-    told is strictly serializable."""
+    """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that
+    the clients got are strictly serializable."""
     done = conflicts = 0
     for seed in range(5):
         violation, some, others = simulate_bank(seed)
@@ -68,7 +69,7 @@ GUARDS: dict[str, tuple[Any, str, Any]] = {
 
 @pytest.mark.parametrize("guard", GUARDS)
 def test_a_missing_guard_is_found(guard: str) -> None:
-    """Without the guard one of the first seeds breaks a rule."""
+    """Without the guard, one of the first seeds breaks a rule."""
     with mock.patch.object(*GUARDS[guard]):
         assert any(simulate_bank(seed)[0] is not None for seed in range(8))
 
@@ -78,8 +79,8 @@ def transact(client: str, call: float, ret: float | None, reads: Any, writes: An
 
 
 def test_the_checker_knows_transactions() -> None:
-    """It takes what some order explains, an unknown one included, and refuses write skew, a stale read, and an order
-    that goes against time."""
+    """The checker accepts results that some order explains, even if one outcome is unknown. It rejects write skew, a
+    stale read, and an order that contradicts the times of the calls."""
     start = {"a": 1, "b": 1}
     skew = [
         transact("x", 0, 3, {"a": 1, "b": 1}, {"a": 2}),

@@ -1,4 +1,4 @@
-"""Whole clusters in simulated time: no seed breaks a promise, and each can be replayed."""
+"""Simulates whole clusters: no seed violates an invariant, and each run can be repeated."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, until
 
 SECONDS = float(os.environ.get("REPLIDICT_SIMULATE_SECONDS", "30"))
-"""Real seconds for random seeds; CI takes 60."""
+"""How long to try random seeds, in seconds of real time. CI uses 60."""
 
 ROOT = Path(__file__).parents[1]
 
 
 def test_no_seed_breaks_a_promise() -> None:
-    """Under crashes, failing disks, partitions, pauses, drifting clocks and changes of the members all invariants hold
-    (sections 2 and 11; thesis, chapter 4)."""
+    """All invariants hold while machines crash and pause, disks fail, networks split, clocks drift and members
+    change."""
     began, seed, results = time.monotonic(), 0, list[Result]()
     while time.monotonic() - began < SECONDS:
         result = simulate(seed)
@@ -44,7 +44,7 @@ def test_no_seed_breaks_a_promise() -> None:
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_quiet_cluster_answers_everything(nodes: int) -> None:
-    """Without faults every write is acknowledged and one leader lasts from beginning to end (promise 3)."""
+    """Without faults, every write is acknowledged, and the first leader leads to the end."""
     result = simulate(12, nodes=nodes, changing=False, seconds=20, kinds=["clock rate"])
     assert result.violation is None, show(result, 100)
     assert not result.counts["mixed"], "another seed: an upgrade is a restart"
@@ -54,13 +54,13 @@ def test_a_quiet_cluster_answers_everything(nodes: int) -> None:
 
 
 def test_without_power_only_silence_tells() -> None:
-    """Nobody is given up before its election timeout because its machine has lost its power."""
+    """If the leader's machine loses power, the others wait for the election timeout before they replace it."""
     with new_cluster(1, 3, STORY_OPTIONS) as cluster:
         a_leader_without_power_is_missed_in_time(cluster)
 
 
 def test_a_seed_gives_the_same_run_to_the_byte() -> None:
-    """The same seed gives the same trace, whatever the hash seed of the process."""
+    """The same seed gives the same trace, even if the process has another hash seed."""
     code = (
         "from tests.simulator import simulate; r = simulate(12, seconds=20); print(r.digest, sorted(r.counts.items()))"
     )
@@ -75,7 +75,7 @@ def test_a_seed_gives_the_same_run_to_the_byte() -> None:
 
 
 def test_members_change_while_writes_go_on() -> None:
-    """Members come, go and come back with new disks, and those that are there take all writes."""
+    """Members are added, removed, and added again with new disks, while writes go on."""
     kinds = ["add a voter", "remove a follower", "remove the leader", "remove and join again"]
     result = simulate(5, nodes=5, changing=True, kinds=kinds)
     assert result.violation is None, show(result, 100)
@@ -85,8 +85,9 @@ def test_members_change_while_writes_go_on() -> None:
 
 
 def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
-    """A leader crashes with a change in its log that nobody else has, and the next one makes another change at the same
-    place: when that is back, it goes by what is committed as soon as it hears of it, before its log does (4.1)."""
+    """A leader crashes with a change of the members that is in no other log, and the next leader commits another change
+    at the same index. When the old leader is back, it uses the committed configuration as soon as it hears of it, even
+    before its log has been corrected (4.1)."""
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
         away = a_leader(cluster)
@@ -95,7 +96,7 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
         cluster.network.filter = lambda sender, receiver, message: (
             away.address not in (sender, receiver) or not isinstance(message, AppendEntries)
         )
-        mine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one as well
+        mine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one, too, at this index
         change(away, AddMember("n4:7000", voter=False))
         until(cluster, lambda: "n4:7000" in mine.state.members.all and not mine.store.pending, "it is in its log")
         index = mine.state.members.index
@@ -114,12 +115,12 @@ def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
 
 
 def test_another_seed_gives_another_run() -> None:
-    """Seeds explore: what two of them do differs."""
+    """Two seeds give different runs."""
     assert simulate(1, seconds=5).digest != simulate(2, seconds=5).digest
 
 
 def test_a_failing_seed_replays_exactly() -> None:
-    """A violation comes again at the same step of the same seed, with the same trace to show."""
+    """The same seed violates the same invariant at the same step, with the same trace."""
     runs = (simulate(seed, without="one-vote-a-term") for seed in range(25))
     first = next(run for run in runs if run.violation is not None)
     second = simulate(first.seed, without="one-vote-a-term")
@@ -128,7 +129,8 @@ def test_a_failing_seed_replays_exactly() -> None:
 
 
 def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) -> None:
-    """`python -m tests.simulator` names the seed, the invariant and the last steps, and its status is 1."""
+    """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status
+    1."""
     assert main(["--seeds", "5", "--jobs", "2", "--without", "vote-after-the-disk"]) == 1
     shown = capsys.readouterr().out
     assert re.search(r"seed \d on \d nodes", shown)
@@ -139,8 +141,8 @@ def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
-    """A leader that does not know of the next one hears that a follower has an entry, which the next one has replaced
-    there by now: no majority can have had it, so nothing is wrong."""
+    """A leader that has not heard of its successor may be told that a follower has an entry, although the successor has
+    replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
     with new_cluster(1, 5, Options()) as cluster:
         cluster.start()
         first = a_leader(cluster)

@@ -1,4 +1,4 @@
-"""The documentation as a site: every public name is in the reference, and no link within the project is dead."""
+"""The documentation site: the reference has every public name, and no link within the project is dead."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def without_code(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """What a link may have behind `#`: the headings, as both the site and a code forge name them."""
+    """Return the anchors of the page's headings, as both the site and a code forge name them."""
     headings = re.findall(r"^#+ (.*)$", without_code(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def dead_links(page: Path) -> list[str]:
-    """Links of a page to other files of the project, or to headings, that are not there."""
+    """Return the page's links to files of the project, or to headings, that don't exist."""
     dead = []
     for link in LINK.findall(without_code(page)):
         if re.match(r"[a-z]+:", link):
@@ -43,12 +43,12 @@ def dead_links(page: Path) -> list[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
-    """Every relative link of a page names a file that is there, and a heading of it."""
+    """Every relative link leads to an existing file and heading."""
     assert dead_links(page) == []
 
 
 def test_dead_links_are_found(tmp_path: Path) -> None:
-    """A link to a page or a heading that is not there is one that this search finds."""
+    """`dead_links` finds links to a page or a heading that does not exist."""
     (tmp_path / "there.md").write_text("# A heading\n")
     page = tmp_path / "page.md"
     page.write_text("[1](there.md) [2](there.md#a-heading) [3](gone.md) [4](there.md#gone) [5](https://example.org/)\n")
@@ -59,7 +59,7 @@ def test_dead_links_are_found(tmp_path: Path) -> None:
     "module", [replidict, replidict.aio, replidict.testing, replidict.http], ids=lambda module: module.__name__
 )
 def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
-    """Each name that a module of the package exports is in docs/reference, where its docstring is shown."""
+    """docs/reference shows the docstring of each name that a module of the package exports."""
     names = [f"{module.__name__}.{name}" for name in module.__all__]
     assert len(names) > 0
     shown = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
@@ -68,12 +68,12 @@ def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
 
 
 def test_every_adapter_is_in_the_reference() -> None:
-    """Each public class and function of `replidict.contrib` is in docs/reference."""
+    """docs/reference shows each public class and function of `replidict.contrib`."""
     shown = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")
-        if file.stem != "opened"  # adapters share it
+        if file.stem != "opened"  # shared by the adapters
         for name in re.findall(r"^(?:class|def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
     ]
     assert len(public) > 5
@@ -81,7 +81,7 @@ def test_every_adapter_is_in_the_reference() -> None:
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    """Each page below docs is found from the menu of the site."""
+    """The site's menu has every page in docs."""
     navigation = (ROOT / "mkdocs.yml").read_text()
     pages = [str(page.relative_to(DOCS)) for page in DOCS.glob("**/*.md")]
     assert [page for page in pages if not re.search(rf"[ :]{re.escape(page)}$", navigation, re.MULTILINE)] == []

@@ -1,4 +1,4 @@
-"""The state machine is total, deterministic and applies each batch once, with no node around it (promises 3 and 5)."""
+"""The state machine alone: it can handle any command, is deterministic, and applies each batch once."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from tests.storage_support import Rig
 
 NONCE = b"n" * 16
 IN_MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
-"""Hundreds of small files are made here, and none has to outlive the test."""
+"""Where to make hundreds of small files that need not outlive the test: in memory, if possible."""
 
 
 def opened(outcomes: int = 1) -> StateMachine:
-    """A machine with so many sessions: 1, 2, ..."""
+    """Return a state machine with this many sessions. Their ids are 1, 2, ..."""
     machine = StateMachine(DEFAULT_CODEC)
     for index in range(1, outcomes + 1):
         machine.apply(index, cmd.encode(cmd.OpenSession(NONCE)))
@@ -51,7 +51,7 @@ def apply_next(machine: StateMachine, command: bytes) -> Outcome:
 
 
 def results(machine: StateMachine, command: bytes) -> list[cmd.Result] | Refusal:
-    """Apply a batch; its results."""
+    """Apply a batch, and return its results."""
     outcome = apply_next(machine, command)
     assert isinstance(outcome, BatchApplied)
     return outcome.results
@@ -62,7 +62,7 @@ def put(key: Any, value: Any) -> cmd.Put:
 
 
 def everything(machine: StateMachine) -> tuple[Any, ...]:
-    """All that makes a state: two machines are equal exactly when this is."""
+    """Return the whole state. Two machines are equal if, and only if, this is equal."""
     return (
         [(type(key), key, item) for key, item in machine.items.items()],
         machine.revision,
@@ -88,8 +88,8 @@ BATCHES = st.one_of(*(st.lists(operation, max_size=6) for operation in (PUTS, TR
 
 @given(st.lists(BATCHES, max_size=5))
 def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put] | list[cmd.Transact]]) -> None:
-    """A batch of puts, or of transactions that put, gives the same state, rows, changes of keys, digest and results as
-    an operation at a time."""
+    """A batch of puts, or of transactions that put, gives the same state, rows, key changes, digest and results as its
+    operations one by one."""
     together, alone = opened(), opened()
     alone._put_all = lambda operations: None  # type: ignore[method-assign]  # of this machine only
     for sequence, operations in enumerate(batches, 1):
@@ -103,16 +103,16 @@ def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]
 
 
 def rows_of(changes: Changes) -> list[tuple[int, bytes, bytes | None, int]]:
-    """What goes to the disk of each change."""
+    """Return what is written to disk for each change."""
     return [(row.position, row.key, row.value, row.revision) for row in changes.rows]
 
 
 def content(machine: StateMachine) -> tuple[Any, ...]:
-    """The map alone."""
+    """Return only the map and its revision."""
     return list(machine.items.items()), machine.revision
 
 
-# -- commands at random ---------------------------------------------------------------------------------------------
+# -- random commands ------------------------------------------------------------------------------------------------
 
 _keys = st.sampled_from([1, True, 1.0, "a", "b", (1, "x"), (True, "x"), None]).map(encode_key)
 _values = st.sampled_from([0, 1, True, "v", [1], None]).map(encode)
@@ -163,7 +163,7 @@ _commands = st.one_of(
 
 @st.composite
 def _histories(draw: st.DrawFn) -> list[bytes]:
-    """Commands most of which are in sequence, with retries, gaps and nonsense in between."""
+    """Commands that are mostly in sequence, with retries, gaps and nonsense in between."""
     sequences = {1: 0, 2: 0, 3: 0}
     history = [cmd.encode(cmd.OpenSession(NONCE))] * draw(st.integers(1, 3))
     for _ in range(draw(st.integers(0, 25))):
@@ -188,12 +188,12 @@ def replay(history: Sequence[bytes], machine: StateMachine | None = None) -> Sta
     return machine
 
 
-# -- total ----------------------------------------------------------------------------------------------------------
+# -- unknown and malformed commands ---------------------------------------------------------------------------------
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_a_command_or_the_end(data: bytes) -> None:
-    """Bytes that are no command change nothing, and end the node by an error of its own (promise 5)."""
+    """Bytes that are no command change nothing, and raise `StorageError`, which stops the node."""
     machine = opened()
     results(machine, batch(1, put("a", 1)))
     before = content(machine)
@@ -220,7 +220,7 @@ def test_any_bytes_are_a_command_or_the_end(data: bytes) -> None:
     ],
 )
 def test_unknown_commands(command: bytes) -> None:
-    """A command that this release does not know ends the node, which says what to do, and nothing of it is done."""
+    """A command that this release does not know changes nothing, and raises an error that says what to do."""
     machine = opened()
     with pytest.raises(StorageError, match=r"entry 2 of the log .* so as not to differ"):
         apply_next(machine, command)
@@ -229,7 +229,7 @@ def test_unknown_commands(command: bytes) -> None:
 
 
 def test_later_fields_are_ignored() -> None:
-    """A command with more fields than this release knows is done as far as it is known: old nodes read new logs."""
+    """If a command has fields that this release does not know, they are ignored."""
     machine = opened()
     longer = msgspec.msgpack.encode([3, 1, 1, 0, [[1, encode_key("a"), encode(1), "later"]], "later"])
     assert results(machine, longer) == [1]
@@ -248,7 +248,8 @@ _BAD_KEYS = [
 
 @pytest.mark.parametrize("key", _BAD_KEYS)
 def test_malformed_keys(key: bytes) -> None:
-    """An operation on a key that can't be read gives a text, changes nothing, and does not disturb its neighbours."""
+    """An operation on a malformed key returns an error message, changes nothing, and does not affect the rest of its
+    batch."""
     machine = opened()
     results(machine, batch(1, put("a", 1)))
     before = content(machine)
@@ -267,7 +268,7 @@ def test_malformed_keys(key: bytes) -> None:
 
 @pytest.mark.parametrize("value", [b"", b"\xc1", b"\xc7\x00\x7f"])
 def test_malformed_expected_value(value: bytes) -> None:
-    """A comparison with what can't be read gives a text and changes nothing."""
+    """A comparison with a malformed value returns an error message, and changes nothing."""
     machine = opened()
     results(machine, batch(1, put("a", 1)))
     before = content(machine)
@@ -277,7 +278,7 @@ def test_malformed_expected_value(value: bytes) -> None:
 
 
 class _Raising:
-    """A codec of the user's with a mistake in it."""
+    """A program's codec that has a bug."""
 
     def __init__(self, error: Exception) -> None:
         self._error = error
@@ -290,7 +291,7 @@ class _Raising:
 
 
 class _NeverEqual:
-    """A value of the user's with a mistake in it."""
+    """A program's value that has a bug."""
 
     def __eq__(self, other: object) -> bool:
         raise ZeroDivisionError("no")
@@ -310,8 +311,8 @@ class _Odd(_Raising):
     "codec", [_Raising(ValueError("mine")), _Raising(RecursionError("mine")), _Raising(MemoryError("mine")), _Odd()]
 )
 def test_a_codec_that_raises(codec: Any) -> None:
-    """What a user's codec, or its values' `==`, raises may be of this machine only: it ends the node, which has then
-    done nothing of the operation, so that it does not differ (promise 5)."""
+    """If a program's codec, or the `==` of its values, raises an error, this may happen on this machine only. So the
+    node stops before the operation has changed anything, and its state does not differ from that of the others."""
     machine = StateMachine(codec)
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
     results(machine, batch(1, put("a", 1)))
@@ -333,8 +334,8 @@ def test_a_codec_that_raises(codec: Any) -> None:
     ids=["key", "value", "number"],
 )
 def test_what_only_this_machine_raises(error: type[Exception], where: str, operation: cmd.Operation) -> None:
-    """An error that has nothing to do with the bytes, of whatever kind, is not taken for their fault: the others apply
-    the operation, so this node must stop (promise 5). Here a program's own trace function raises it."""
+    """An error of any type that the bytes did not cause stops the node, because the others apply the operation. Here,
+    the program's trace function raises it."""
     machine = opened()
     results(machine, batch(1, cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1)))
 
@@ -355,7 +356,8 @@ def test_what_only_this_machine_raises(error: type[Exception], where: str, opera
 
 
 def test_a_batch_again_gives_its_first_results() -> None:
-    """A batch applied again changes nothing and gives what it gave first, whatever came since (thesis 6.3)."""
+    """A batch that is applied again changes nothing and returns its first results, whatever was applied in between
+    (thesis 6.3)."""
     machine = opened()
     first = batch(1, put("a", 1), cmd.Add(encode_key("a"), encode(5)), cmd.Pop(encode_key("a")), cmd.PopItem())
     second = batch(2, put("a", 2), cmd.Clear())
@@ -369,7 +371,8 @@ def test_a_batch_again_gives_its_first_results() -> None:
 
 
 def test_an_emptied_batch_takes_the_place_of_the_first() -> None:
-    """A batch sent again empty, since nobody waits for it, is either answered as first sent or ends it for good."""
+    """If a batch is sent again without its operations, because nobody waits for it any more, either the first copy was
+    applied, or it never will be."""
     machine = opened()
     assert results(machine, batch(1)) == []
     assert results(machine, batch(1, put("a", 1))) == []
@@ -379,7 +382,7 @@ def test_an_emptied_batch_takes_the_place_of_the_first() -> None:
 
 
 def test_a_gap_is_refused() -> None:
-    """A batch whose predecessor is missing is not applied: it comes again after it."""
+    """A batch is refused until the one before it has been applied."""
     machine = opened()
     assert results(machine, batch(2, put("a", 1))) is Refusal.GAP
     assert machine.items == {}
@@ -389,7 +392,7 @@ def test_a_gap_is_refused() -> None:
 
 
 def test_acknowledged_results_are_forgotten() -> None:
-    """Results are kept until they are acknowledged; afterwards a repeated batch is refused, and never done again."""
+    """Results are kept until they are acknowledged. After that, a repeated batch is refused, and not applied again."""
     machine = opened()
     for sequence in range(1, 6):
         results(machine, batch(sequence, put("a", sequence), acknowledged=max(0, sequence - 3)))
@@ -402,7 +405,7 @@ def test_acknowledged_results_are_forgotten() -> None:
 
 
 def test_without_a_session_nothing_is_done() -> None:
-    """A batch of a session that was never opened, or has ended, is refused."""
+    """A batch whose session does not exist is refused."""
     machine = opened()
     for session in (0, 2, 2**63):
         assert results(machine, batch(1, put("a", 1), session=session)) is Refusal.NO_SESSION
@@ -410,7 +413,7 @@ def test_without_a_session_nothing_is_done() -> None:
 
 
 def test_a_session_is_named_by_its_entry() -> None:
-    """A session's number is the index of the entry that opened it, so two of the same nonce differ."""
+    """The id of a session is the index of the entry that opened it, so two sessions with the same nonce differ."""
     machine = opened()
     assert apply_next(machine, cmd.encode(cmd.OpenSession(b"x"))) == SessionOpened(b"x", 2)
     assert apply_next(machine, cmd.encode(cmd.OpenSession(b"x"))) == SessionOpened(b"x", 3)
@@ -418,7 +421,8 @@ def test_a_session_is_named_by_its_entry() -> None:
 
 
 def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the maximum the session used longest ago ends, by the log alone, so it is the same on every node."""
+    """If there are too many sessions, the least recently used one is closed. This depends on the log alone, so it is
+    the same on every node."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 3)
     machine = opened(3)
     results(machine, batch(1, put("a", 1), session=1))
@@ -432,7 +436,8 @@ def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A refused or repeated batch is no use of a session: which one ends is the same after a restart."""
+    """A refused or repeated batch does not count as a use of its session, so a restart does not change which session is
+    closed next."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
     machine = opened(2)
     results(machine, batch(1, put("a", 1), session=1))
@@ -447,7 +452,7 @@ def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_each_change_has_a_revision_and_a_row() -> None:
-    """What changes the map counts once and is recorded as rows; what does not, does neither."""
+    """An operation that changes the map increments the revision and records the changed rows. Others do neither."""
     machine = opened()
     machine.take_changes()
     a, b, one, two = encode_key("a"), encode_key("b"), encode(1), encode(2)
@@ -469,7 +474,7 @@ def test_each_change_has_a_revision_and_a_row() -> None:
 
 
 def test_take_what_every_machine_can_decode() -> None:
-    """A key, or the last one, is taken by one command, unless its value names a time zone."""
+    """`Take` removes and returns a key, or the last one, unless its value refers to a time zone."""
     machine = opened()
     a, z = encode_key("a"), encode_key("z")
     zoned = encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo("Europe/Paris")))
@@ -479,7 +484,8 @@ def test_take_what_every_machine_can_decode() -> None:
 
 
 def test_remove_only_what_was_seen() -> None:
-    """A removal of a revision removes that value or nothing; with `last`, only if its key is the last one as well."""
+    """`Remove` removes a key only if it still has the given revision, and, with `last`, only if it is still the last
+    key."""
     machine = opened()
     a, b = encode_key("a"), encode_key("b")
     assert results(machine, batch(1, cmd.Remove(a, 0), cmd.Remove(a, 0, True), put("a", 1), put("b", 2))) == [
@@ -500,7 +506,8 @@ def test_remove_only_what_was_seen() -> None:
 
 
 def test_a_key_that_cannot_be_decoded_is_named() -> None:
-    """A state with a key that this release can't read is refused, with its bytes and its row, and nothing is loaded."""
+    """If this release can't decode a key of a stored state, the error shows its bytes and its row, and nothing is
+    loaded."""
     machine = opened()
     rows = [(1, encode_key("a"), encode(1), 1), (7, b"\xc7\x00\x7f", encode(1), 2)]
     with pytest.raises(EncodingError, match=r"x7f.*in row 7"):
@@ -509,7 +516,7 @@ def test_a_key_that_cannot_be_decoded_is_named() -> None:
 
 
 def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
-    """A clear counts once, tells how many keys there were, and what was recorded before it need not be written."""
+    """`Clear` is one change, and returns the number of keys. Rows recorded before it need not be written."""
     machine = opened()
     found = results(machine, batch(1, put("a", 1), put("b", 1), cmd.Clear(), put("b", 2), cmd.Clear(), put("c", 3)))
     assert found == [1, 2, 2, 4, 1, 6]
@@ -519,13 +526,13 @@ def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
 
 
 def test_many_keys_are_seen_at_once() -> None:
-    """Whoever reads while a command stores several keys, one by one, sees all of them, and those before (rule 5)."""
+    """While a command stores several keys one by one, readers already see all of them."""
     machine = opened()
     results(machine, batch(1, put("a", 1), put("x", 1)))
     seen: list[tuple[list[Hashable], list[int], int]] = []
 
     class Watched(dict[Hashable, Item]):
-        """Looks at the machine before and after each key that is stored, as an interruption might."""
+        """Reads the state before and after each key is stored, as another thread might."""
 
         def update(self, pairs: dict[Hashable, Item]) -> None:  # type: ignore[override]
             look()
@@ -546,14 +553,14 @@ def test_many_keys_are_seen_at_once() -> None:
 
 
 def test_hidden_keys_go_in_one_step() -> None:
-    """Whoever reads while a `Tick` removes keys that were hidden sees none of them, and the right number."""
+    """While a `Tick` removes hidden keys one by one, readers see none of them, and the right number of keys."""
     machine = opened()
     expiring = [cmd.Expiring(put(key, 1), 5, None) for key in "ab"]
     results(machine, batch(1, put("x", 1), *expiring))
     seen: list[tuple[list[Hashable], int]] = []
 
     class Watched(dict[Hashable, Item]):
-        """Looks at the machine after each key that is removed, as an interruption might."""
+        """Reads the state after each key is removed, as another thread might."""
 
         def pop(self, key: Hashable, *default: Any) -> Any:
             item = super().pop(key, *default)
@@ -568,13 +575,14 @@ def test_hidden_keys_go_in_one_step() -> None:
 
 
 def test_a_moment_is_one_though_keys_let_others_run() -> None:
-    """A copy during which a key's comparison in Python let changes happen is thrown away, and made anew (rule 5)."""
+    """If the map changes while it is copied, because comparing keys runs Python code, the copy is thrown away and made
+    again."""
     machine = opened()
     results(machine, batch(1, put("a", 1), put("b", 1)))
     changes = iter([batch(2, put("a", 2)), batch(3, cmd.Delete(encode_key("b")), put("c", 3))])
 
     class Slow(dict[Hashable, Item]):
-        """A dict that is changed after half of the copying."""
+        """A dict that changes when half of it has been copied."""
 
         def copy(self) -> dict[Hashable, Item]:
             copied = dict(list(self.items())[:1])
@@ -589,12 +597,12 @@ def test_a_moment_is_one_though_keys_let_others_run() -> None:
 
 
 def test_a_moment_ends_where_the_stack_does() -> None:
-    """A copy that needs more stack than there is raises `RecursionError`; it is not tried for ever."""
+    """If there is not enough stack to copy the map, `RecursionError` is raised, instead of trying for ever."""
     machine = opened()
     results(machine, batch(1, put("a", 1)))
 
     class Deep(dict[Hashable, Item]):
-        """A dict that can't be copied here."""
+        """A dict that can't be copied."""
 
         def copy(self) -> dict[Hashable, Item]:
             raise RecursionError
@@ -604,11 +612,11 @@ def test_a_moment_ends_where_the_stack_does() -> None:
         machine.copy()
 
 
-# -- snapshot and tail ----------------------------------------------------------------------------------------------
+# -- the state table and the rest of the log ------------------------------------------------------------------------
 
 
 class Disk(Rig):
-    """A node's disk and state, whose log may have anything in it."""
+    """A node's disk and state machine, with any commands in the log."""
 
     def apply(self, entries: list[Entry]) -> None:
         for entry in entries:
@@ -623,7 +631,8 @@ _steps = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3), _ends), max_si
 @settings(max_examples=60, deadline=None)
 @given(_histories(), _steps, st.integers(1, 4))
 def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[Any], gather_entries: int) -> None:
-    """Table plus tail gives what replaying all gives, wherever steps of the table, crashes and restarts fall."""
+    """The state table and the rest of the log give the same state as the whole log, whenever the table is updated and
+    the node crashes or restarts."""
     with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(dir=IN_MEMORY) as directory:
         patch.setattr(state_table, "GATHER_ENTRIES", gather_entries)
         patch.setattr(compaction, "COMPACT_STEP", 3)
@@ -647,7 +656,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
 @settings(max_examples=40, deadline=None)
 @given(_histories(), st.lists(st.integers(0, 30), max_size=6))
 def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> None:
-    """Changes taken in pieces and absorbed say the same as changes taken at once, and so does the digest."""
+    """Changes that are taken in pieces and then merged equal those taken at once, and so do the digests."""
     machine, whole = StateMachine(DEFAULT_CODEC), replay(history)
     absorbed = machine.take_changes()
     for cut in [*sorted(cuts), len(history)]:

@@ -1,4 +1,4 @@
-"""What a node remembers of its last minutes: counts of writes, how long they took, and elections."""
+"""A node's statistics for the last few minutes: writes, latencies and elections."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.clusters import cluster, leader_of, wait_until
 
 
 class Clock:
-    """Time that stands until it is moved."""
+    """A clock that the test sets."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -28,7 +28,8 @@ class Clock:
 
 @given(st.lists(st.tuples(st.floats(0, 3 * INTERVAL), st.integers(0, 5)), max_size=300))
 def test_writes_are_counted_where_they_happened(steps: list[tuple[float, int]]) -> None:
-    """Each write is counted once, in the interval in which it was applied; what is older than five minutes is not."""
+    """Each write is counted once, in the interval in which it was applied. Writes older than five minutes are
+    forgotten."""
     clock = Clock()
     statistics, revision = Statistics(clock), 0
     model: dict[int, int] = {}
@@ -45,7 +46,7 @@ def test_writes_are_counted_where_they_happened(steps: list[tuple[float, int]]) 
 
 @given(st.lists(st.floats(1e-5, 100), min_size=1, max_size=200))
 def test_percentiles_are_right_to_five_percent(times: list[float]) -> None:
-    """p50 and p99 are those of the sorted times, but for 5 %."""
+    """p50 and p99 differ from those of the sorted times by at most 5 %."""
     clock = Clock()
     statistics = Statistics(clock)
     for took in times:
@@ -58,7 +59,7 @@ def test_percentiles_are_right_to_five_percent(times: list[float]) -> None:
 
 
 def test_what_was_before_the_node_is_not_known() -> None:
-    """A node that was just started does not tell that nothing was written before; after five minutes it knows all."""
+    """The statistics say how many intervals they cover: only those since the node was started."""
     clock = Clock()
     statistics = Statistics(clock)
     assert statistics.recent().known == 1
@@ -69,7 +70,8 @@ def test_what_was_before_the_node_is_not_known() -> None:
 
 
 def test_elections_are_remembered_the_newest_first() -> None:
-    """Each leader is told with its term, also one that leads again; a time without a leader is none."""
+    """Each election is listed with its term, even if the same node wins again. A time without a leader is not
+    listed."""
     clock = Clock()
     statistics = Statistics(clock)
     for term, leader in [(1, None), (1, "a:1"), (1, "a:1"), (1, None), (2, "b:1"), (3, "b:1")]:
@@ -88,7 +90,7 @@ def writes(d: ReplicatedDict[Any, Any]) -> int:
 
 
 def test_a_node_counts_what_it_does(tmp_path: Path) -> None:
-    """A node that writes tells how long that took, one that only applies does not, and both who leads."""
+    """Each node counts all writes and knows who leads, but measures the latency only of its own writes."""
     with cluster(tmp_path) as nodes:
         leading = leader_of(nodes)
         writing, other = (node for node in nodes if node is not leading)
@@ -104,7 +106,7 @@ def test_a_node_counts_what_it_does(tmp_path: Path) -> None:
 
 
 def test_a_restart_is_no_write(tmp_path: Path) -> None:
-    """What is read from the disk when a node is opened is not counted; its files are."""
+    """What a node reads from its disk when it is opened does not count as writes."""
     with ReplicatedDict[str, str](tmp_path / "d") as d:
         d.update({f"{number}": "x" * 1000 for number in range(100)})
         assert disk_bytes_of(d) > 100_000
@@ -114,8 +116,7 @@ def test_a_restart_is_no_write(tmp_path: Path) -> None:
 
 
 def test_processes_that_share_a_node(tmp_path: Path) -> None:
-    """A process that uses the node of another one, and that one, too, see the writes of both, how long they took, the
-    elections and the watches."""
+    """The host and an attached process both see the writes of both, the latencies, the elections and the watches."""
 
     def sees_all(d: ReplicatedDict[str, int]) -> bool:
         timed = any(each.p50 for each in recent_of(d).counted)

@@ -29,8 +29,8 @@ from tests.storage_support import Failing, Rig, put, rig
 
 
 def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
-    """A cut, the appends behind it and a vote share one commit (group commit): a crash leaves the old end of the log or
-    the new one, and a vote that was given is there (figure 2, persistent state)."""
+    """Truncating the log, appending entries and voting share one commit. So a crash leaves either the old log or the
+    new one, and never loses a vote that was sent (figure 2, persistent state)."""
     one = Rig(tmp_path, wrap=Failing)
     for number in range(5):
         one.append(put("k", number))
@@ -53,15 +53,15 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
 
 
 def test_what_is_asked_of_sqlite_is_in_force(tmp_path: Path) -> None:
-    """The write-ahead log is synced at every commit. Deleted pages are not filled with zeros, and no statement keeps
-    its way back in a temporary file: with large values that is two bytes more for each one stored."""
+    """Each commit syncs the write-ahead log. Deleted pages are not overwritten with zeros, and statement journals are
+    not written to temporary files: each would write a large value once more."""
     with rig(tmp_path) as one:
         for name, value in {"journal_mode": "wal", "synchronous": 2, "secure_delete": 0, "temp_store": 2}.items():
             assert one.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
 
 
 def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> None:
-    """What one large transaction, as that of a snapshot, took of the disk beside the file is given back soon after."""
+    """After a large transaction, such as the installation of a snapshot, the write-ahead log soon shrinks again."""
     limit = log_bytes(4096)
     with rig(tmp_path) as one:
         one.perform(cmd.Update([(encode_key(number), bytes(1024 * 1024)) for number in range(40)]))
@@ -74,7 +74,7 @@ def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> N
 
 
 def test_who_a_peer_is_stays_known(tmp_path: Path) -> None:
-    """The identity first seen at an address is on disk before the peer is accepted."""
+    """The id of the first node seen at an address is on disk before the peer is accepted."""
     one = Rig(tmp_path)
     assert one.store.pin("peer:1", "first") is None
     one.crash()
@@ -86,8 +86,8 @@ def test_who_a_peer_is_stays_known(tmp_path: Path) -> None:
 
 @pytest.mark.filterwarnings("error")
 def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
-    """Bringing the state table up to date, as a backup does, first writes a configuration among what it covers: after a
-    crash nobody would look for it below the applied index (thesis 4.1)."""
+    """When the state table is brought up to date, as for a backup, a configuration that it covers is written first.
+    After a crash, nobody would look for it among the applied entries (thesis 4.1)."""
     one = Rig(tmp_path, founders=["local", "other"])
     one.put("k", 1)
     index = one.log.last_index + 1
@@ -104,8 +104,8 @@ def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
-    """A node that hears by a snapshot that a member is gone forgets its identity, too: another disk may come under that
-    address (thesis 4.1)."""
+    """If a snapshot says that a member was removed, the node forgets the id of that member, too, because another node
+    may join at its address (thesis 4.1)."""
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
         made = snapshot.create(source.store.uri, tmp_path / "snapshot")
@@ -121,7 +121,7 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("column", ["idx", "term", "committed"])
 def test_every_bit_of_a_row_counts(column: str) -> None:
-    """The checksums see any bit that flips in a row's numbers."""
+    """If any bit of a row's numbers flips, the checksum changes."""
     row = {"idx": 70_001, "term": 3, "committed": 70_000}
 
     def crc(numbers: dict[str, int]) -> int:
@@ -135,8 +135,8 @@ def test_every_bit_of_a_row_counts(column: str) -> None:
 
 @pytest.mark.parametrize("cut", [False, True])
 def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCaptureFixture, cut: bool) -> None:
-    """A node that is closed before an entry, or a cut of its log, is written leaves a file that opens, and complains of
-    nothing."""
+    """A node can be closed before an appended entry or a truncation of its log is written. Its file can be opened
+    again, and no error is logged."""
     one = Rig(tmp_path)
     for number in range(5):
         one.perform(put("k", number))
@@ -155,7 +155,7 @@ def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCapture
 
 
 def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
-    """The state table follows the log closely: a restart replays hundreds of entries, not history."""
+    """The state table follows the log closely, so a restart replays only a few hundred entries."""
     one = Rig(tmp_path)
     for number in range(0, 10 * GATHER_ENTRIES, 8):
         entries = [entry for each in range(number, number + 8) for entry in one.append(put(f"k{each % 50}", each))]
@@ -174,8 +174,8 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
 
 
 def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
-    """Keys all over a large dict are written to its table a few pages at a time, never hundreds beside one write, and
-    all the same no more is left for a restart."""
+    """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
+    them. A restart still has few entries to replay."""
     keys, rng = 20_000, random.Random(1)
     with rig(tmp_path) as one:
         one.perform(cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)]))
@@ -188,7 +188,7 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])
 def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int) -> None:
-    """Of a small dict the same rows change again and again: they gather, and each is written once for all."""
+    """In a small dict the same rows change again and again, so the changes gather, and each row is written once."""
     with rig(tmp_path) as one:
         gathered, moved = 0, 0
         while not moved:
@@ -201,8 +201,8 @@ def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int
 
 @pytest.mark.parametrize("at_once", [1, 20])
 def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> None:
-    """Large values go to the table about as fast as they come, and never by the hundred beside one write; and all the
-    same no more is left for a restart than fits into memory easily."""
+    """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
+    gather in memory."""
     size = 256 * 1024
     with rig(tmp_path) as one:
         for number in range(160 // at_once):
@@ -222,7 +222,7 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
 
 @pytest.mark.parametrize("log_retain", [0, 1000])
 def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
-    """50,000 writes to ten keys take no more room than what is kept (compaction)."""
+    """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""
     with rig(tmp_path, log_retain=log_retain) as one:
         sizes: list[int] = []
         for number in range(0, 50_000, 10):
@@ -240,8 +240,8 @@ def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -
 
 
 def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However few the entries, those beyond 64 MiB go, and only those: a follower that lags a moment finds the rest
-    (compaction)."""
+    """The log keeps as many bytes of entries as it may, and deletes only what exceeds them, so a follower that lags a
+    little finds the rest."""
     monkeypatch.setattr(log, "LOG_RETAIN_BYTES", 100_000)
     with rig(tmp_path, log_retain=10_000) as one:
         for number in range(2 * GATHER_ENTRIES):
@@ -256,7 +256,8 @@ def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypa
 
 
 def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
-    """The log is never cut above the state table's index, nor above what a snapshot is followed by."""
+    """The log keeps all entries that the state table does not cover yet, and those that a follower needs after a
+    snapshot."""
     with rig(tmp_path) as one:
         one.put("k", -1)
         one.store.wanted_after = {"one": 5, "another": 3}
@@ -274,7 +275,7 @@ def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
 
 
 def test_compaction_stays_below_what_is_applied(tmp_path: Path) -> None:
-    """Entries that are on disk and not applied yet are in no state table: they stay."""
+    """Entries that are on disk but not yet applied are not deleted from the log."""
     one = Rig(tmp_path)
     waiting: list[Entry] = []
     for _ in range(3 * GATHER_ENTRIES // 10):
@@ -290,7 +291,7 @@ def test_compaction_stays_below_what_is_applied(tmp_path: Path) -> None:
 
 
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
-    """However much has gathered, one commit deletes a bounded number of log entries."""
+    """One commit deletes a limited number of log entries, however many there are to delete."""
     with rig(tmp_path, log_retain=10**6) as one:
         for number in range(COMPACT_STEP + 1000):
             one.append(put("k", number))
@@ -306,7 +307,7 @@ def test_compaction_goes_in_steps(tmp_path: Path) -> None:
 
 
 def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory holds the recent end of the log; older entries come from SQLite, the same."""
+    """Only the most recent entries are in memory. Older ones are read from SQLite, and are the same."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 100_000)
     with rig(tmp_path, log_retain=10**6) as one:
         written: list[Entry] = []
@@ -324,7 +325,7 @@ def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, mon
 
 
 def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However small the entries are that a follower lacks, the node's thread reads a few hundred rows at a time."""
+    """The node's thread reads at most a few hundred old entries at once, however small they are."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
     with rig(tmp_path, log_retain=10**6) as one:
         written = one.put_many("k", 1000)
@@ -333,7 +334,7 @@ def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytes
 
 
 def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is not applied and durable is never let go of, however large (storage/log, rule 3)."""
+    """An entry that is not yet on disk stays in memory, however large it is."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
     with rig(tmp_path) as one:
         entries = [entry for number in range(20) for entry in one.append(put(f"k{number}", "x" * 1000))]
@@ -344,7 +345,7 @@ def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkey
 
 
 def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
-    """The log takes no entry that leaves a gap, and the term never goes back (figure 2, persistent state)."""
+    """The log refuses an entry that would leave a gap, and the term never decreases (figure 2, persistent state)."""
     with rig(tmp_path) as one:
         one.store.set_vote(2, None)
         with pytest.raises(AssertionError, match="never goes back"):
@@ -357,7 +358,7 @@ def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
 
 
 def filled(path: Path) -> Rig:
-    """A rig whose state table holds 300 keys, and some more in the log."""
+    """Return a rig whose state table has 300 keys, and whose log has some more entries."""
     one = Rig(path)
     one.perform(*[put(f"k{number}", "v" * (number % 200)) for number in range(300)])
     one.put_many("k", GATHER_ENTRIES)
@@ -366,14 +367,15 @@ def filled(path: Path) -> Rig:
 
 
 def state_of(one: Rig) -> dict[Any, Any]:
-    """The content of the state table alone."""
+    """Return the content of the state table alone."""
     machine = StateMachine(DEFAULT_CODEC)
     one.store.load_into(machine)
     return {key: (item.value, item.revision, item.position) for key, item in machine.items.items()}
 
 
 def test_a_snapshot_goes_round(tmp_path: Path) -> None:
-    """A snapshot holds the state at its index; installed elsewhere it is that state, durably (figure 13)."""
+    """A snapshot contains the state at its index. A node that installs it has that state, even after a crash (figure
+    13)."""
     one = filled(tmp_path / "from")
     made = snapshot.create(one.store.uri, tmp_path / "snapshot")
     assert snapshot.check(made.path) == made
@@ -414,8 +416,8 @@ print((most() - before) // 1024)
 
 
 def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
-    """A snapshot of 48 MiB in the place of as much is copied from file to file: the node has a dict in memory already,
-    and must not have another there."""
+    """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for
+    another."""
     with rig(tmp_path / "n") as made:
         for number in range(48):
             made.put(f"k{number}", "x" * 1024 * 1024)
@@ -427,7 +429,7 @@ def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None
 
 
 def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
-    """A snapshot taken while the writer goes on is the state at one applied index, and stalls nobody."""
+    """A snapshot taken during writes contains the state at one applied index."""
     one = filled(tmp_path / "n")
     states = {one.store.applied.index: state_of(one)}
 
@@ -452,8 +454,8 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
 
 
 def test_a_write_waits_for_a_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program that reads the file takes SQLite's lock for writing at times, if only to look again: the node's next
-    commit waits until it has let go, and does not fail."""
+    """A program that reads the file sometimes takes SQLite's write lock. The node's next commit waits for it, and does
+    not fail."""
     monkeypatch.setattr("replidict.storage.database.PATIENCE", 60.0)
     with (
         rig(tmp_path) as node,

@@ -1,4 +1,4 @@
-"""Keys under a prefix as a dict of their own: `sub`."""
+"""`sub`: the keys under a prefix as a dict."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
 
 @pytest.fixture
 def d(whole: Dict) -> Dict:
-    """A dict with keys beside those under "u/"."""
+    """A dict that also has keys outside the prefix "u/"."""
     whole.clear()
     whole.update({"u": 0, "u0": 0, 5: 0, ("u/", 1): 0})
     return whole
@@ -47,7 +47,7 @@ CALLS: dict[str, Callable[[str, int], Call]] = {
 @settings(max_examples=60, deadline=None)
 @given(calls=st.lists(st.tuples(st.sampled_from(sorted(CALLS)), KEYS, st.integers(0, 9)), max_size=12))
 def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) -> None:
-    """Results, errors and order are those of a dict, and keys without the prefix are never touched."""
+    """Results, errors and order are those of a dict, and keys without the prefix are never changed."""
     whole.clear()
     others = {"u": 0, "u0": 0, 5: 0}
     whole.update(others)
@@ -65,7 +65,7 @@ def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) ->
 
 
 def test_all_other_methods_take_and_return_short_keys(tmp_path: Path) -> None:
-    """Conditions, numbers, times, many keys, pages, deeper prefixes, futures and coroutines."""
+    """All methods take and return keys without the prefix."""
     with ReplicatedDict[Any, Any](tmp_path / "n", timeout=60) as d:
         users = d.sub("u/")
         assert users.add("a", 1) and not users.add("a", 2)
@@ -86,7 +86,7 @@ def test_all_other_methods_take_and_return_short_keys(tmp_path: Path) -> None:
 
 
 def test_a_watch_of_it_sees_its_keys_only(d: Dict) -> None:
-    """Events have short keys, also in a snapshot."""
+    """Events have keys without the prefix, also in a snapshot."""
     users = d.sub("u/")
     users["a"] = 1
     with users.watch(snapshot=True) as changes, users.watch("b") as of_one, users.watch(prefix="b") as of_some:
@@ -101,7 +101,7 @@ def test_a_watch_of_it_sees_its_keys_only(d: Dict) -> None:
 
 
 def test_a_transaction_of_it_has_short_keys(d: Dict) -> None:
-    """It reads and writes the keys under the prefix, and notices what others change."""
+    """A transaction of a sub-dict uses keys without the prefix, and conflicts if others change them."""
     users = d.sub("u/")
     users.update(a=1, b=2)
     with users.transaction() as t:
@@ -118,7 +118,7 @@ def test_a_transaction_of_it_has_short_keys(d: Dict) -> None:
 
 
 def test_misuse_is_refused(d: Dict) -> None:
-    """Keys that are no str, an empty prefix, and closing a part."""
+    """A sub-dict refuses keys that are not str, an empty prefix, and being closed."""
     users: Any = d.sub("u/")
     with pytest.raises(TypeError, match="5 can't be a key under 'u/'"):
         users[5] = 1
@@ -128,3 +128,10 @@ def test_misuse_is_refused(d: Dict) -> None:
     with pytest.raises(ReplidictError, match="close the dict"), users:
         pass
     assert d["u"] == 0
+
+
+def test_a_backup_is_of_the_whole_dict(d: Dict, tmp_path: Path) -> None:
+    """A sub-dict refuses to make a backup, because the file would also contain all other keys."""
+    with pytest.raises(ReplidictError, match="a backup contains the whole dict: call backup"):
+        d.sub("u/").backup(tmp_path / "b")
+    assert not (tmp_path / "b").exists()

@@ -1,4 +1,4 @@
-"""The others of a cluster that was recovered without them: its new founder tells whoever comes back."""
+"""After `replidict recover`, the founder of the new cluster tells old members that come back to stop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
+from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError, fork_hooks
 from replidict.client import Client
 from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
 from replidict.protocol.peer_messages import NUMBER_MAX
@@ -25,7 +25,7 @@ from tests.wire_support import Certificates, given
 
 
 class Old:
-    """A cluster of three that was written to and stopped; and what is opened afterwards."""
+    """A cluster of three that was written to and closed. A test can open its nodes again."""
 
     def __init__(self, root: Path, stack: ExitStack, **arguments: Any) -> None:
         self.root, self._stack, self._arguments = root, stack, arguments
@@ -49,12 +49,12 @@ def stack() -> Iterator[ExitStack]:
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An old member stops after a second without a leader, and not after five."""
+    """Let an old member stop after one second without a leader, instead of five."""
     monkeypatch.setattr(elections, "PATIENCE", 2)
 
 
 def said(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]:
-    """The lines of this level that have all these words."""
+    """Return the log lines of this level that contain all these words."""
     lines = [record.getMessage() for record in caplog.records if record.levelno == level]
     return [line for line in lines if all(word in line for word in words)]
 
@@ -63,14 +63,13 @@ def said(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]
 def test_a_majority_that_comes_back_is_told_and_stops(
     tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Two of three whose disks were not named start together beside the founder: they never have a leader, stop with
-    words for people, and are never opened again. With empty directories they join, at the same addresses."""
+    """If a majority of the old members is started while the founder runs, it never elects a leader. Its nodes stop with
+    an error that says why, and can't be opened again. With empty directories, they can join at the same addresses."""
     old = Old(tmp_path, stack, **given("secret", Certificates(tmp_path)))
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     founder = old.open(0)
     assert founder.wait_ready(30)
-    notifier = host_of(founder)._supersede_notifier
-    assert notifier is not None and len(notifier._threads) == 2
+    assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in host_of(founder)._helpers) == 2
     caplog.set_level(logging.INFO)
     back = [old.open(1), old.open(2)]
     wait_until(lambda: all(map(old.has_stopped, back)), "both have stopped")
@@ -107,7 +106,8 @@ def test_a_majority_that_comes_back_is_told_and_stops(
 def test_an_old_cluster_that_lives_goes_on(
     tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A majority that has a leader is not stopped by a recovery that was a mistake; all three say so, once."""
+    """If the recovery was a mistake, because a majority still has a leader, this majority goes on. All three nodes log
+    it, and don't repeat it."""
     monkeypatch.setattr(supersede_notifier, "TELL_EVERY", 0.01)
     old = Old(tmp_path, stack)
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
@@ -136,7 +136,7 @@ def test_an_old_cluster_that_lives_goes_on(
 def test_an_old_member_gone_mad(
     tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever an old member answers, the founder's log has few lines about it, none of them long, or two."""
+    """Whatever an old member answers, the founder logs only a few short lines about it."""
     old = Old(tmp_path, stack)
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     mad, asked = old.open(1), []
@@ -156,9 +156,11 @@ def test_an_old_member_gone_mad(
 
 @pytest.mark.usefixtures("impatient")
 def test_another_cluster_at_an_old_address_is_left_alone(
-    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that took over an old member's address is not that member: it is asked once who it is, and goes on."""
+    """If a node of another cluster has taken an old member's address, the founder leaves it alone, and logs that once.
+    If the old member comes back to this address later, it is told to stop."""
+    monkeypatch.setattr(supersede_notifier, "LOOK_AGAIN_AFTER", (0.1, 0.1))
     old = Old(tmp_path, stack)
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     caplog.set_level(logging.INFO)
@@ -169,14 +171,30 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     back = old.open(2)
     wait_until(lambda: old.has_stopped(back), "the one that comes back elsewhere is told all the same")
     other["k"] = founder["k"] = 2
+    wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
     assert len(said(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
-    assert wire_of(other).clients._last == 1
+    other.close()
+    late = old.open(1)
+    wait_until(lambda: old.has_stopped(late), "the one that comes back later is told, too")
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_founder_may_have_joined_an_old_member(tmp_path: Path, stack: ExitStack) -> None:
+    """The founder is often started with the same join= as before the recovery. Even if an old member is running at that
+    address, the founder starts, and tells it to stop."""
+    old = Old(tmp_path, stack)
+    for _ in range(2):  # each recovery founds another cluster
+        assert recover(tmp_path / "n0", "--yes").exit_code == 0
+    back = old.open(1)
+    founder = old.open(0, join=old.addresses[1])
+    assert founder["k"] == "before"
+    wait_until(lambda: old.has_stopped(back), "it has stopped")
 
 
 @pytest.mark.usefixtures("impatient")
 def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, stack: ExitStack) -> None:
-    """Recovered a second time, at another address, it still tells the members of the first cluster; and a copy of what
-    it was itself before."""
+    """After a second recovery, at another address, the founder still stops the members of the first cluster, and an old
+    copy of itself."""
     old = Old(tmp_path, stack)
     shutil.copytree(tmp_path / "n0", tmp_path / "copy")
     (elsewhere,) = free_addresses(1)
@@ -193,7 +211,8 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
 
 @pytest.mark.usefixtures("impatient")
 def test_a_note_that_cannot_be_left(tmp_path: Path, stack: ExitStack) -> None:
-    """A node that can't write the note down stops all the same, and says so; when it comes back, it is told again."""
+    """If an old member can't write the note that says why it must not be opened, it stops anyway, and the error says
+    so. When it is opened again, it is told again."""
     old = Old(tmp_path, stack)
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     stack.enter_context(old.open(0))
@@ -210,20 +229,25 @@ def test_a_note_that_cannot_be_left(tmp_path: Path, stack: ExitStack) -> None:
 
 
 def test_a_forked_child_calls_nobody(tmp_path: Path, stack: ExitStack) -> None:
-    """The child of a founder lets go of the connections by which old members are told; the parent goes on."""
+    """A forked child of the founder closes its copies of the connections to old members. The parent keeps using
+    them."""
     old = Old(tmp_path, stack)
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     living = [old.open(1), old.open(2)]
     leader_of(living)
-    founder = host_of(old.open(0))._supersede_notifier
-    assert founder is not None
-    wait_until(lambda: len(founder._clients) == 2, "both are told")
-    assert in_child(lambda: [client._socket.fileno() for client in founder._clients]) == "[-1, -1]"
-    assert all(client._socket.fileno() > 0 for client in founder._clients) and len(founder._clients) == 2
+    old.open(0)
+
+    def clients() -> list[Client]:
+        return [each for each in list(fork_hooks._own) if isinstance(each, Client) and not each.lost]
+
+    wait_until(lambda: len(clients()) == 2, "both are told")
+    telling = clients()
+    assert in_child(lambda: [client._socket.fileno() for client in telling]) == "[-1, -1]"
+    assert all(client._socket.fileno() > 0 for client in telling)
 
 
 def test_ever_other_words_are_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Whoever a client says that it was recovered as, the log of a cluster that lives has one line, on one line."""
+    """However often a client reports another recovery, a running cluster logs only one line, without line breaks."""
     certificates = Certificates(tmp_path)
     with cluster(tmp_path, **given("secret", certificates)) as nodes:
         nodes[0]["k"] = 1

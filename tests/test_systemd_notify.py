@@ -1,4 +1,4 @@
-"""What systemd hears of `replidict serve` (`Type=notify`), at a real socket of datagrams, as systemd has one."""
+"""`replidict serve` notifies systemd (`Type=notify`), through a real datagram socket."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.serving import Serve, all_closed, code
 
 @contextmanager
 def manager(address: str) -> Iterator[socket.socket]:
-    """What systemd listens on for the messages of a service."""
+    """Listen for the messages of a service, as systemd does."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as bound:
         bound.bind(address.replace("@", "\0", 1))
         bound.settimeout(60)
@@ -35,7 +35,8 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 def test_news_are_one_message(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """News told together arrive together, a line each, at a socket with a path and at one with an abstract name."""
+    """Messages that are sent together arrive in one datagram, one per line, whether the socket has a path or an
+    abstract name."""
     monkeypatch.setenv("NOTIFY_SOCKET", address)
     with manager(address) as bound:
         tell("READY=1", "STATUS=all is well")
@@ -43,7 +44,7 @@ def test_news_are_one_message(address: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_without_a_manager_nothing_is_said(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    """A process that no manager has started says nothing, and complains about nothing."""
+    """Without `NOTIFY_SOCKET`, nothing is sent, and nothing is logged."""
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     tell("READY=1")
     assert caplog.records == []
@@ -52,7 +53,7 @@ def test_without_a_manager_nothing_is_said(monkeypatch: pytest.MonkeyPatch, capl
 def test_a_manager_that_is_gone_does_no_harm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A socket at which nobody listens is logged, and raises nothing."""
+    """If nobody listens on the socket, this is logged, and no error is raised."""
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "gone"))
     with caplog.at_level(logging.WARNING):
         tell("READY=1")
@@ -60,7 +61,7 @@ def test_a_manager_that_is_gone_does_no_harm(
 
 
 def test_a_node_says_when_it_is_ready_and_when_it_stops(address: str, tmp_path: Path) -> None:
-    """READY=1 comes when HTTP answers, though the other founders are missing; STOPPING=1 comes after SIGTERM."""
+    """READY=1 is sent when HTTP answers, even if the other founders are missing. STOPPING=1 is sent after SIGTERM."""
     node, missing, http = free_addresses(3)
     arguments = ["--addr", node, "--http", http, "--peer", missing]
     serve = Serve(tmp_path, "node1", *arguments, environment={"NOTIFY_SOCKET": address})

@@ -1,4 +1,4 @@
-"""`replidict.testing`: what a test does to a cluster has happened when the call returns, and nothing else has."""
+"""`replidict.testing`: what a call does to the cluster has happened when it returns."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def leader_and_others(c: Cluster) -> tuple[int, list[int]]:
 
 
 def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
-    """The tests of a user's, and those on the page, run in a directory of their own, by pytest-xdist in two processes,
-    with the fixtures that pytest finds by itself, and leave no file behind."""
+    """A user's tests, and those in docs/testing.md, pass in a directory of their own, with pytest-xdist and the
+    fixtures of the plugin, and leave no file behind."""
     here, temporary = tmp_path / "project", tmp_path / "temporary"
     here.mkdir()
     temporary.mkdir()
@@ -70,7 +70,7 @@ def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
 
 
 def test_nodes_are_numbered(c: Cluster) -> None:
-    """A cluster has as many dicts as nodes, in order, and says which one leads."""
+    """A cluster is a sequence with one dict for each node, and knows which node leads."""
     assert len(c) == 3
     assert list(c) == [c[0], c[1], c[2]]
     leader, _ = leader_and_others(c)
@@ -79,8 +79,8 @@ def test_nodes_are_numbered(c: Cluster) -> None:
 
 
 def test_a_killed_node_says_goodbye_to_nobody(c: Cluster) -> None:
-    """Its dict is closed, and its leases go on until they run out. Restarted, it is another dict, with what was written
-    meanwhile."""
+    """If a node is killed, its dict is closed, and its leases last until they expire. A restarted node has a new dict,
+    which includes later writes."""
     _, (i, other) = leader_and_others(c)
     dead = c[i]
     lock = dead.lock("x", ttl=60)
@@ -105,8 +105,8 @@ def test_a_killed_node_says_goodbye_to_nobody(c: Cluster) -> None:
 
 
 def test_a_cut_network_lets_nothing_through(c: Cluster) -> None:
-    """Whoever is cut off from the majority has no leader and takes no write; the others go on. Then the cut is
-    elsewhere, then nobody reaches anybody, then it is healed and all are equal."""
+    """A node that is cut off from the majority has no leader and accepts no writes, while the others go on. Each call
+    to `partition` replaces the last partition, and after `heal` all nodes are equal."""
     old, others = leader_and_others(c)
     c.partition({old}, set(others))
     assert c.leader() in others
@@ -132,8 +132,8 @@ def test_a_cut_network_lets_nothing_through(c: Cluster) -> None:
 
 
 def test_a_paused_node_stands_still(c: Cluster) -> None:
-    """The others have another leader; its own dict answers plain reads as before. Its clock stands still: a lock of its
-    process is not lost there until it goes on, though another one has it."""
+    """While a node is paused, the others have another leader, and its own dict still answers plain reads. Its clock
+    stands still, so it does not notice before `resume` that it has lost a lock."""
     old, others = leader_and_others(c)
     c[old]["k"] = 1
     lock = c[old].lock("x", ttl=10)
@@ -160,12 +160,12 @@ def test_a_paused_node_stands_still(c: Cluster) -> None:
     c.kill(old)
     c.restart(old)
     assert c[old]["k"] == 2
-    c.pause(old)  # and so it is when the cluster ends
+    c.pause(old)  # the cluster can be closed with a paused node
 
 
 def test_time_passes_at_once(c: Cluster) -> None:
-    """Keys, leases and locks that end within it have ended on all nodes, as expired; those that do not have so much
-    less left. The leader goes on to lead."""
+    """After `advance`, all nodes have removed the keys, leases and locks that expire in that time. The others have that
+    much less time left, and the leader still leads."""
     d = c[0]
     term = d.status().term
     leases = [c[i].lease(ttl=20) for i in range(3)]
@@ -197,7 +197,7 @@ def test_time_passes_at_once(c: Cluster) -> None:
 
 
 def test_who_was_cut_off_loses_its_lease_too(c: Cluster) -> None:
-    """The time of a process that reaches nobody passes as well."""
+    """Time also passes for a node that can't reach the others."""
     c.partition({0, 1})
     c.heal()
     lease = c[2].lease(ttl=10)
@@ -209,8 +209,8 @@ def test_who_was_cut_off_loses_its_lease_too(c: Cluster) -> None:
 
 
 def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
-    """Writes, linearizable reads, locks and watches that wait for longer than is left give up when the clock is
-    advanced, and not when it is advanced by less."""
+    """Writes, linearizable reads, locks and watches that are waiting give up when the clock is advanced past their
+    timeout, and not before."""
     c.partition()
     d = c[0]
     watch = d.watch()
@@ -235,7 +235,7 @@ def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
 
 
 def test_a_transaction_that_conflicts_runs_out_of_time(c: Cluster) -> None:
-    """The time that a test lets pass counts for all runs of a body together."""
+    """The time by which a test advances the clock counts towards the timeout of all attempts together."""
     runs = []
 
     def body(t: Transaction[str, int]) -> None:
@@ -248,8 +248,8 @@ def test_a_transaction_that_conflicts_runs_out_of_time(c: Cluster) -> None:
 
 
 def test_the_next_write_fails(c: Cluster) -> None:
-    """As it was asked for: not committed, or nobody knows, and then it is applied or is not. Only one write fails, on
-    whichever node comes first, and neither leases nor locks are touched."""
+    """`fail_next` lets one write fail, with `NotCommitted` or with `OutcomeUnknown`, and then the write is applied or
+    not, as requested. Leases and locks are not affected."""
     c.fail_next(NotCommitted)
     with c[1].lock("x"), c[2].lease():
         with pytest.raises(NotCommitted, match="fail_next"):
@@ -274,8 +274,20 @@ def test_the_next_write_fails(c: Cluster) -> None:
             fail_next(c[0], error, applied=applied)  # type: ignore[arg-type]
 
 
+def test_taking_a_job_is_no_write(c: Cluster) -> None:
+    """`fail_next` affects neither `Queue.get` nor a job that is given back, but the end of a job."""
+    jobs = c[0].queue("jobs/")
+    jobs.put("work")
+    fail_next(c[0], NotCommitted)
+    with pytest.raises(ZeroDivisionError), jobs.get():
+        raise ZeroDivisionError
+    jobs.get(timeout=10).give_back()
+    with pytest.raises(NotCommitted, match="fail_next"):
+        jobs.get(timeout=10).done()
+
+
 def test_a_lock_is_stolen(c: Cluster) -> None:
-    """All holders hear of it at once, and the next in line has it."""
+    """`steal_lock` takes a lock from all its holders at once, and returns how many there were."""
     shared = [c[i].lock("x", shared=True) for i in range(2)]
     assert all(lock.acquire() for lock in shared)
     assert c.steal_lock("x") == 2
@@ -291,7 +303,7 @@ def test_a_lock_is_stolen(c: Cluster) -> None:
 
 
 def test_one_node_is_a_cluster_too() -> None:
-    """With one node all works that makes sense. Its port is kept for it while it is down."""
+    """A cluster can have a single node. Its port stays reserved while it is down."""
     with Cluster(1) as c:
         assert c.leader() == 0
         c[0].set("k", 1, ttl=5)
@@ -312,7 +324,7 @@ def test_one_node_is_a_cluster_too() -> None:
 
 
 def test_a_port_that_is_taken_costs_an_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When another process takes a port between the search and the start, the cluster is founded anew elsewhere."""
+    """If another process takes a port before the node is started, the cluster tries other ports."""
     from replidict.testing import cluster
 
     with socket.socket() as taken:
@@ -326,7 +338,7 @@ def test_a_port_that_is_taken_costs_an_attempt(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_cluster_runs_inside_its_block() -> None:
-    """Who forgot the `with`, or uses a cluster after it, is told so."""
+    """A cluster can be used only inside its `with` block, and the error says so."""
     cluster = Cluster()
     with pytest.raises(RuntimeError, match="with Cluster"):
         _ = cluster[0]
@@ -339,7 +351,7 @@ def test_a_cluster_runs_inside_its_block() -> None:
 
 
 def test_the_plugin_loads_nothing_of_the_package() -> None:
-    """pytest loads the plugin in each run of whoever has replidict installed, also where no test uses it."""
+    """The pytest plugin does not import the package, because pytest loads the plugin even if no test uses it."""
     project = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
     plugin = project["entry-points"]["pytest11"]["replidict"]
     program = f"import sys, {plugin}; print([each for each in sys.modules if each.startswith('replidict')])"

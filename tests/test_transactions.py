@@ -1,4 +1,4 @@
-"""Transactions, increments and scans of a dict: several keys, one moment, once (promise 13)."""
+"""Transactions, increments and scans of a dict."""
 
 from __future__ import annotations
 
@@ -49,11 +49,12 @@ def entries(d: Dict) -> int:
     return d.status().applied_index
 
 
-# -- whole, once, at one moment --------------------------------------------------------------------------------------
+# -- atomicity and conflicts -----------------------------------------------------------------------------------------
 
 
 def test_all_writes_are_one_revision(d: Dict) -> None:
-    """What a body writes appears at once, with one revision, which the transaction tells afterwards."""
+    """The writes of a transaction appear all at once and with one revision, which is then the transaction's
+    `revision`."""
     before = d.revision
     with d.transaction() as t:
         t["a"], t["c"] = t["b"], 3
@@ -67,7 +68,7 @@ def test_all_writes_are_one_revision(d: Dict) -> None:
 
 
 def test_a_body_that_raises_writes_nothing(d: Dict) -> None:
-    """An error out of what is current reaches the caller, and nothing is written."""
+    """If the body raises an error, the caller gets it, and nothing is written."""
 
     def body(t: T) -> None:
         t["a"] = 5
@@ -103,14 +104,14 @@ CONFLICTS: list[tuple[Callable[[Any], object], Callable[[Any], object], tuple[st
     (lambda t: t.keys() == {"a"}, add_new, ()),
     (lambda t: 5 in t.values(), add_new, ()),
 ]
-"""What a body reads of {"a": 1, "b": 2}, what others change then, and the keys that the error has."""
+"""What a body reads from {"a": 1, "b": 2}, what others then change, and the keys that the error names."""
 
 
 @pytest.mark.parametrize("seen", ["here", "in the log"])
 def test_what_was_read_must_be_current(d: Dict, seen: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When others have changed what a body has read, nothing is written, and the error has the keys. The same value
-    again is a change, a key that was absent must still be, and who has counted or gone through the keys depends on all.
-    A conflict is seen by this node, or by the log alone, as if this node's copy were behind; no fence hides it."""
+    """If others have changed what a body has read, nothing is written, and the error names the keys. Writing the same
+    value again is a change, a missing key must still be missing, and counting or iterating depends on every key. If
+    this node's copy is behind, the state machine detects the conflict instead. A fence makes no difference."""
     if seen == "in the log":
         monkeypatch.setattr(ReadSet, "stale", lambda self: False)
     with d.lock("fence") as held:
@@ -127,7 +128,7 @@ def test_what_was_read_must_be_current(d: Dict, seen: str, monkeypatch: pytest.M
 
 
 def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
-    """A transaction that found nothing to remove is not done if there is something by then."""
+    """A transaction that clears an empty dict conflicts with a key that is added meanwhile."""
     d.clear()
     with pytest.raises(TransactionConflict), d.transaction() as t:
         t.clear()
@@ -136,7 +137,7 @@ def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
 
 
 def test_no_body_sees_two_moments(d: Dict) -> None:
-    """A read that finds an earlier one changed ends the body at once; no `except Exception` of it stops that."""
+    """A read ends the body at once if an earlier read is out of date, even if the body catches `Exception`."""
     reads: list[Callable[[T], object]] = [
         lambda t: t["b"], lambda t: t["a"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.pop("b"),
     ]  # fmt: skip
@@ -155,7 +156,7 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
 
 
 def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A body that has read the state of before sees nothing of a snapshot, not even while a node takes it over."""
+    """A body that has read the old state sees nothing of a snapshot, not even while the node loads it."""
     machine = d._host.node.machine
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
 
@@ -178,7 +179,7 @@ def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypat
 
 
 def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
-    """A body that goes on after it was ended has read two moments, and conflicts in the end."""
+    """If a body catches even `BaseException` and goes on, the transaction still conflicts at the end."""
     with pytest.raises(TransactionConflict), d.transaction() as t:
         assert t["a"] == 1
         d["a"] = 2
@@ -190,7 +191,7 @@ def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
 
 
 def test_what_was_gone_through_stays_as_it_was(d: Dict) -> None:
-    """A body that has gone through the dict goes on to see that moment."""
+    """A body that has iterated over the dict continues to see it as it was then."""
     with d.transaction() as t:
         assert list(t) == ["a", "b"]
         del d["b"]
@@ -198,7 +199,7 @@ def test_what_was_gone_through_stays_as_it_was(d: Dict) -> None:
 
 
 def test_a_body_runs_again_after_a_conflict(d: Dict) -> None:
-    """`transact` calls the function until what it read is current, and returns what that call returned."""
+    """`transact` calls the function until there is no conflict, and returns the result of the last call."""
     runs: list[int] = []
 
     def body(t: T, by: int) -> int:
@@ -214,7 +215,8 @@ def test_a_body_runs_again_after_a_conflict(d: Dict) -> None:
 
 
 def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
-    """An error that comes of values that are no longer current is none of the caller's."""
+    """If a body fails after its reads are out of date, the caller does not get that error: `transact` runs the body
+    again, and `transaction` raises `TransactionConflict`."""
     runs: list[int] = []
 
     def body(t: T) -> None:
@@ -235,8 +237,8 @@ def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
-    """A node that has not heard of a deposit yet does not say that there is none: a body that fails on old data, only
-    reads them, or clears them runs again when the node has heard. If it can't hear, it says that."""
+    """If a node's copy is behind, a body that fails, only reads, or clears the dict runs again when the copy is up to
+    date. If the node can't reach the others in time, `ReadTimeout` is raised."""
     with Cluster(3, timeout=60) as cluster:
         leader = cluster.leader()
         assert leader is not None
@@ -275,7 +277,7 @@ def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
 
 
 def test_a_closed_dict_runs_no_body(d: Dict) -> None:
-    """A dict that is closed inside the body ends it with the error of any other call; then none is begun."""
+    """If the dict is closed inside a body, `ClosedError` is raised. After that, no body is run."""
     with pytest.raises(ClosedError), d.transaction() as t:
         t["a"] = t["b"]
         d.close()
@@ -288,7 +290,8 @@ def test_a_closed_dict_runs_no_body(d: Dict) -> None:
 
 
 def test_it_is_bounded(d: Dict) -> None:
-    """`attempts` counts the calls, and `timeout` bounds them all; the error says so, with the keys."""
+    """`attempts` limits the number of calls, and `timeout` their total time. The error names the limit that was
+    reached, and the keys."""
     runs: list[int] = []
 
     def body(t: T) -> None:
@@ -311,7 +314,7 @@ def test_it_is_bounded(d: Dict) -> None:
 
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the function uses up the time after a conflict, the error is the conflict, and not a missing majority."""
+    """If the function uses up the time after a conflict, the error reports the conflict, not a missing majority."""
     node, runs = d._host.node, list[int]()
     clock = node.clock
     monkeypatch.setattr(node, "clock", lambda: clock() + (3600 if len(runs) > 1 else 0))
@@ -331,7 +334,7 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
 
 
 def test_who_only_reads_sends_nothing(d: Dict) -> None:
-    """A transaction without writes makes no log entry; it tells the revision of which it read."""
+    """A transaction without writes makes no log entry. Its `revision` is the one that it has read."""
     before = entries(d)
     with d.transaction() as t:
         assert (t["a"], len(t)) == (1, 2)
@@ -342,7 +345,7 @@ def test_who_only_reads_sends_nothing(d: Dict) -> None:
 
 
 def test_writes_alone_never_conflict(d: Dict) -> None:
-    """A body that read nothing depends on nothing."""
+    """A transaction that reads nothing can't conflict."""
     with d.transaction() as t:
         t.update(a=5, c=6)
         d["a"] = 9
@@ -350,7 +353,8 @@ def test_writes_alone_never_conflict(d: Dict) -> None:
 
 
 def test_what_is_too_large_is_never_split(tmp_path: Path) -> None:
-    """A transaction with more than fits a command is refused, with both sizes; one large value is none."""
+    """A transaction that does not fit into one command is refused, and the error has both sizes. A single large value
+    is not too large."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(max_command_bytes=1000)) as d:
         with (
             pytest.raises(EncodingError, match=r"has 1\d\d\d bytes, encoded, more than the 1000"),
@@ -370,7 +374,7 @@ def test_what_is_too_large_is_never_split(tmp_path: Path) -> None:
 
 
 def test_after_the_end_it_is_refused(d: Dict) -> None:
-    """A transaction that has ended neither reads nor takes writes that nobody would make."""
+    """A transaction that has ended can neither read nor write."""
     with d.transaction() as t:
         t["a"] = 5
     for use in (lambda: t["a"], lambda: t.set("b", 1), lambda: len(t), lambda: list(t), lambda: t.scan()):
@@ -378,11 +382,11 @@ def test_after_the_end_it_is_refused(d: Dict) -> None:
             use()
 
 
-# -- as a dict is ----------------------------------------------------------------------------------------------------
+# -- like a dict -----------------------------------------------------------------------------------------------------
 
 
 class Model(dict[Any, Any]):
-    """A dict with what a transaction has beside that."""
+    """A dict with the other methods of a transaction."""
 
     def increment(self, key: Any, by: int) -> int:
         self[key] = self.get(key, 0) + by
@@ -430,8 +434,8 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
     st.dictionaries(_keys, _values), st.lists(st.tuples(st.sampled_from(sorted(CALLS)), _keys, _values), max_size=12)
 )
 def test_it_is_a_dict_with_its_own_writes(shared: Dict, content: dict[Any, int], steps: list[Any]) -> None:
-    """Inside, every operation gives what a plain dict gives, own writes and their order included; afterwards the dict
-    is that dict."""
+    """In a transaction, every operation gives the same result as on a plain dict, including the transaction's own
+    writes and their order. Afterwards, the replicated dict equals the plain one."""
     shared.clear()
     shared.update(content)
     model = Model(content)
@@ -443,7 +447,7 @@ def test_it_is_a_dict_with_its_own_writes(shared: Dict, content: dict[Any, int],
 
 
 def test_values_are_copies(d: Dict) -> None:
-    """What is read, or was written, is not changed through the object that the body has."""
+    """Changing an object that was read or written in a transaction does not change the value in the dict."""
     d["list"] = [1]
     with d.transaction() as t:
         t["list"].append(2)
@@ -455,7 +459,7 @@ def test_values_are_copies(d: Dict) -> None:
 
 
 def test_bad_keys_and_values_are_refused_inside(d: Dict) -> None:
-    """A key or value that can't be kept is refused where it is given, and nothing is written."""
+    """A key or value that can't be stored is refused by the call that has it, and nothing is written."""
     uses: list[Callable[[T], object]] = [
         lambda t: t.set(object(), 1), lambda t: t.set("a", object()), lambda t: t[[]],
         lambda t: t.increment("a", "1"), lambda t: t.increment("a", True), lambda t: t.scan(None),  # type: ignore[arg-type]
@@ -471,8 +475,8 @@ def test_bad_keys_and_values_are_refused_inside(d: Dict) -> None:
 
 
 def test_increment_refuses(d: Dict) -> None:
-    """A value or an amount of another kind is a TypeError, and a sum that can't be kept an OverflowError, both with the
-    key; nothing changes."""
+    """`increment` raises `TypeError` for a value or an amount of the wrong type, and `OverflowError` for a sum that
+    can't be stored. Both name the key, and nothing changes."""
     d.update({"text": "1", "flag": True, "huge": 1.7e308, "m": Decimal(1)})
     before = d.snapshot(), d.revision
     for key, by in (("text", 1), ("flag", 1), ("m", 0.5), ("a", "1"), ("a", True), ("a", None)):
@@ -491,7 +495,7 @@ def test_increment_refuses(d: Dict) -> None:
 
 
 def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
-    """Ints of any size are added, and an error's text can do without their digits."""
+    """`increment` works with ints of any size, even if Python refuses to print them in an error message."""
     huge = 10**5000
     d["huge"] = huge
     assert d.increment("huge") == huge + 1
@@ -508,13 +512,13 @@ def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
 
 
 def test_scan_backwards(d: Dict) -> None:
-    """The same pages from the other end, also within a transaction that has written."""
+    """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written."""
     d.update({"a": 1, "user/1": 2, "user/2": 3, "user/20": 4, "v": 5, 6: 7, "user/\U0010ffff": 8})
     prefixes, ends = ("", "u", "user/", "user/\U0010ffff"), (None, "a", "user/2", "z")
     with d.transaction() as t:
         t["user/15"] = 9
         readers: list[Any] = [d, t]
-        for _ in "12":  # then from a copy
+        for _ in "12":  # the second time, `t` reads from a copy
             for m, prefix, after in itertools.product(readers, prefixes, ends):
                 expected = [pair for pair in reversed(m.scan(prefix)) if after is None or pair[0] < after]
                 assert m.scan(prefix, after=after, reverse=True) == expected
@@ -523,7 +527,8 @@ def test_scan_backwards(d: Dict) -> None:
 
 
 def test_scan(d: Dict) -> None:
-    """Texts that begin so, in order, page by page; other keys and prefixes that end with the last code point, too."""
+    """`scan` returns the keys that begin with a prefix, in order and page by page. It skips keys that are not str, and
+    the prefix may end with the last code point."""
     last = "\U0010ffff"
     d.update({"user/2": 2, "user/10": 10, "user": 0, "userx": 1, 5: 5, (1,): 6, "é": 7, last: 8, last + "a": 9, "": 10})
     assert [key for key, _ in d.scan("user/")] == ["user/10", "user/2"]
@@ -541,11 +546,11 @@ def test_scan(d: Dict) -> None:
             d.scan(limit=limit)  # type: ignore[arg-type]
 
 
-# -- everybody has a turn ---------------------------------------------------------------------------------------------
+# -- fairness ---------------------------------------------------------------------------------------------------------
 
 
 def test_everybody_has_a_turn(tmp_path: Path) -> None:
-    """Of twelve that append to one key, from three nodes, none gets less than a quarter of the others' turns."""
+    """When twelve callers on three nodes append to the same key, each gets at least a quarter of its fair share."""
     with cluster(tmp_path, 3, options=QUICK) as nodes:
         turns = [0] * 12
 
@@ -564,7 +569,7 @@ def test_everybody_has_a_turn(tmp_path: Path) -> None:
 
 
 def test_who_depends_on_the_whole_dict_has_a_turn(d: Dict) -> None:
-    """One that counts the keys, and takes its time, is done although others write all the time."""
+    """A slow transaction that counts the keys succeeds even if others write all the time."""
     over = threading.Event()
 
     def slow(t: T) -> None:
@@ -585,8 +590,32 @@ def test_who_depends_on_the_whole_dict_has_a_turn(d: Dict) -> None:
     assert d["keys"] >= 2
 
 
+def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transactions of one process wait together for a lock of another one, however long that takes."""
+    monkeypatch.setattr("replidict.api.transact.LOCK_TTL", 0.3)
+    d["a"] = 0
+
+    def add() -> None:
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
+
+    def hold() -> None:
+        with d.lock(lock_of("a")):
+            begun.set()
+            wait_until(lambda: d.locks()[0].waiters > 0, "a transaction waits")
+            time.sleep(1)
+            waiters.append(d.locks()[0].waiters)
+
+    def follow() -> None:
+        assert begun.wait(60)
+        add()
+
+    begun, waiters = threading.Event(), list[int]()
+    in_threads(hold, follow, follow, follow)
+    assert (waiters, d["a"]) == ([1], 3)
+
+
 def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
-    """Others wait for half of their time at most, be it for a body that takes long or for a process that is gone."""
+    """A transaction waits for at most half of its time for a slower one, or for a process that has died."""
     over, runs = threading.Event(), list[int]()
 
     def stay(t: T) -> None:

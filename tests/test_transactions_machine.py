@@ -1,5 +1,4 @@
-"""Transactions and increments as the state machine does them: whole or not at all, and the same everywhere (promise
-13)."""
+"""Transactions and increments in the state machine: all or nothing, with the same result on every node."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import DIGITS, add
 
 KEYS = ["a", "b", "c", 1, True]
-"""The last two are one key."""
+"""`1` and `True` are the same key."""
 
 
 def opened() -> StateMachine:
@@ -69,7 +68,7 @@ _steps = st.tuples(
 
 
 class Model:
-    """What a transaction does, said with a dict that is copied."""
+    """What a transaction should do, with a dict that is copied first."""
 
     def __init__(self) -> None:
         self.content: dict[Any, tuple[Any, int]] = {}
@@ -100,8 +99,8 @@ class Model:
 @settings(max_examples=300)
 @given(st.lists(_steps, max_size=8))
 def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -> None:
-    """All writes or none, with one revision, in order, only if every check holds: after any transactions, contents,
-    order, revisions and results are those of a plain model."""
+    """If every check holds, a transaction applies all its writes in order, with one revision. Otherwise it applies
+    none. Contents, order, revisions and results are those of the model."""
     machine, model = opened(), Model()
     for wanted, whole_wanted, writes in steps:
         checks: list[tuple[Any, int | None]] = []
@@ -124,7 +123,7 @@ def test_a_transaction_does_what_a_dict_that_is_copied_would(steps: list[Any]) -
 
 
 def test_what_cannot_be_read_changes_nothing() -> None:
-    """A key that can't be decoded, in a check or behind other writes, refuses the whole transaction."""
+    """If a check or a later write has a malformed key, the whole transaction is refused."""
     machine = opened()
     assert isinstance(do(machine, cmd.Transact([(b"\xc1", 1)], [put("a", 1)])), str)
     assert isinstance(do(machine, cmd.Transact([], [put("a", 1), cmd.Put(b"\xc1", b"")])), str)
@@ -154,8 +153,8 @@ def test_what_cannot_be_read_changes_nothing() -> None:
     ],
 )  # fmt: skip
 def test_sums(present: Any, by: Any, expected: Any) -> None:
-    """Sums are Python's for int and float, and exact for Decimal; the new value is the result and is stored. An absent
-    key counts as the default."""
+    """Sums are Python's for int and float, and exact for Decimal. The new value is stored and returned. A missing key
+    counts as the default."""
     machine = opened()
     do(machine, put("n", present))
     assert do(machine, inc("n", by)) == encode(expected)
@@ -171,7 +170,8 @@ def test_sums(present: Any, by: Any, expected: Any) -> None:
     ],
 )  # fmt: skip
 def test_other_kinds_are_refused(present: Any, by: Any) -> None:
-    """What is no int, float or Decimal is not added to, nor a float to a Decimal; nothing changes."""
+    """`Increment` refuses values that are not int, float or Decimal, and a float together with a Decimal. Nothing
+    changes."""
     machine = opened()
     do(machine, put("n", present))
     before = content(machine)
@@ -194,7 +194,7 @@ def test_other_kinds_are_refused(present: Any, by: Any) -> None:
     ],
 )
 def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
-    """No counter becomes infinite, and no Decimal is rounded: such a sum is refused and changes nothing."""
+    """A sum that would be infinite or need rounding is refused, and nothing changes."""
     machine = opened()
     do(machine, put("n", present))
     assert do(machine, inc("n", by)) is False
@@ -202,15 +202,15 @@ def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
 
 
 def test_a_nan_has_one_form() -> None:
-    """The NaN of a sum is the same bytes wherever it comes from."""
+    """A sum that is NaN is encoded as the same bytes, whatever led to it."""
     one = add(math.inf, -math.inf)
     negative = -math.nan
     assert encode(one) == encode(add(negative, 1)) == encode(add(1, math.nan)) == b"\xcb\x7f\xf8" + bytes(6)
 
 
 def test_a_value_that_this_machine_cannot_read_is_no_number() -> None:
-    """A stored value that this machine can't read, a time in a zone that it does not have, is refused as it is on a
-    machine that can; so the result is the same everywhere."""
+    """A time in a zone that this machine does not know is refused like any other value that is no number. So the result
+    is the same on machines that know the zone."""
     pack = msgspec.msgpack.encode
     zoned = pack(msgspec.msgpack.Ext(8, pack([2026, 1, 1, 0, 0, 0, 0, 0, "Nowhere/Never"])))
     with pytest.raises(Exception, match="Nowhere"):
@@ -222,7 +222,7 @@ def test_a_value_that_this_machine_cannot_read_is_no_number() -> None:
 
 @contextmanager
 def odd_machine() -> Iterator[None]:
-    """A thread whose settings are not the usual ones."""
+    """Use unusual settings for ints and Decimals."""
     digits = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     with decimal.localcontext() as context:
@@ -241,7 +241,7 @@ _large = st.integers(-(10**1500), 10**1500)
 @settings(max_examples=300)
 @given(_large | st.floats() | _any_decimals, _large | st.floats() | _any_decimals)
 def test_sums_depend_on_nothing_but_the_numbers(present: Any, by: Any) -> None:
-    """Decimal contexts, and the limit on the digits of ints, of the thread that applies it change no sum."""
+    """A sum does not depend on the decimal context or on the limit on the digits of ints."""
     outcomes = []
     for setting in (odd_machine, decimal.localcontext):
         machine = opened()

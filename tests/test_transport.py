@@ -1,4 +1,5 @@
-"""The wire over real sockets on loopback: peers meet, part and meet again, over one connection a pair."""
+"""The transport over real sockets on loopback: peers connect, disconnect and connect again, with one connection for
+each pair."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from replidict.logging_thread import LogThrottle
 from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import Message, Propose, TimeoutNow
 from replidict.security import Mode, security_for
-from replidict.transport import dialing, sockets
+from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING
 from replidict.transport.sockets import SEND_QUEUE_BYTES, Target, connected
@@ -48,10 +49,10 @@ from tests.wire_support import MODES
 def test_a_certificate_that_ends_soon(
     net: Net, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From a week before the end of its certificate, a node logs that once a day, until it has read a new one."""
+    """From a week before its certificate expires, a node logs a warning once a day, until it has read a new one."""
     began, start = time.time(), net.now
     monkeypatch.setattr(time, "time", lambda: began + net.now - start)
-    security = security_for("localhost:1", net.certificates.issue("short", "127.0.0.1", days=8), None, False)
+    security = security_for("127.0.0.1:1", net.certificates.issue("short", "127.0.0.1", days=8), None, False)
     net.host(addresses(1)[0], [], security)
 
     def lines_after(hours: int) -> int:
@@ -70,13 +71,17 @@ def test_a_certificate_that_ends_soon(
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_largest_message(net: Net, mode: Mode, caplog: pytest.LogCaptureFixture) -> None:
-    """A message of the largest size passes; a larger one is refused by send, and the connection stays."""
+def test_largest_message(
+    net: Net, mode: Mode, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node accepts messages from members that are larger than its own options allow. A message that is too large for
+    any connection is refused by `send`, and the connection stays open."""
     one, two = net.mesh(2, mode)
-    overhead = len(peer_messages.encode(Propose(1, bytes(100_000)))) - 100_000 + one.wire._tag_bytes
-    assert one.send(two, Propose(1, bytes(MAX_FRAME - overhead)))
+    largest = Propose(1, bytes(MAX_FRAME))
+    monkeypatch.setattr(tcp_transport, "FRAME_MAX", len(peer_messages.encode(largest)) + one.wire._tag_bytes)
+    assert one.send(two, largest)
     net.run(lambda: two.heard)
-    assert not one.send(two, Propose(1, bytes(MAX_FRAME - overhead + 1)))
+    assert not one.send(two, Propose(1, bytes(MAX_FRAME + 1)))
     assert "too large" in caplog.text
     caplog.clear()
     serves(net, [one, two])
@@ -85,7 +90,8 @@ def test_largest_message(net: Net, mode: Mode, caplog: pytest.LogCaptureFixture)
 def test_restarted_peer_is_back_within_a_second(
     net: Net, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While a peer is away there is neither a busy loop nor a line per attempt; when it returns it is soon back."""
+    """While a peer is away, the node neither loops nor logs each attempt to connect. When the peer returns, it is soon
+    connected again."""
     one, two = net.mesh(2, "secret")
     security = net.certificates.security("secret")
     calls: list[float] = []
@@ -106,14 +112,14 @@ def test_restarted_peer_is_back_within_a_second(
     assert net.run(lambda: again.up and two.up) < 1.0
     assert two.events == [("+", one.address), ("-", one.address), ("+", one.address)]
     serves(net, [again, two])
-    net.stop(two)  # and the other way round: who calls comes back
+    net.stop(two)  # the other way round: now the node that opens the connection comes back
     net.run(lambda: not again.up)
     back = net.host(two.address, [one.address], security)
     assert net.run(lambda: again.up and back.up) < 1.0
 
 
 def test_a_silent_peer_is_given_up(net: Net) -> None:
-    """A peer that stands still is lost within seconds, and is back when it moves on."""
+    """A peer that stops responding is disconnected within seconds, and connected again when it continues."""
     one, two, three = net.mesh(3, "secret")
     net.hosts.remove(two)
     took = net.run(lambda: two.address not in one.up | three.up)
@@ -124,7 +130,7 @@ def test_a_silent_peer_is_given_up(net: Net) -> None:
 
 
 def test_standing_still_oneself_loses_nobody(net: Net) -> None:
-    """A node whose thread stood still does not take its own silence for that of its peers."""
+    """A node whose own thread was blocked does not conclude that its peers were silent."""
     hosts = net.mesh(3, "plain")
     net.now += 10
     net.pass_time(3)
@@ -133,7 +139,7 @@ def test_standing_still_oneself_loses_nobody(net: Net) -> None:
 
 
 def test_idle_nodes_sleep(net: Net) -> None:
-    """Nodes with nothing to say keep their connections for hours on a few pings a second."""
+    """Idle nodes keep their connections, and wake up only a few times per second."""
     hosts = net.mesh(3, "secret")
     net.pass_time(1)
     rounds, end = 0, net.now + 60
@@ -149,7 +155,7 @@ def test_idle_nodes_sleep(net: Net) -> None:
 
 
 def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """A node that was dropped gets no connection, whichever side calls, until it is added again."""
+    """A node that was dropped gets no connection, whichever side tries, until it is added again."""
     one, two, three = net.mesh(3, "secret")
     two.wire.dropNode(Node(one.address))
     two.wire.dropNode(Node(three.address))
@@ -169,7 +175,7 @@ def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> N
 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_first_words(net: Net, mode: Mode) -> None:
-    """What the engine sends the moment it hears of a peer arrives first, on both sides."""
+    """A message that the engine sends as soon as it is told of a peer arrives first, on both sides."""
     peers = addresses(2)
     hosts = [net.host(p, peers, net.certificates.security(mode)) for p in peers]
     for host in hosts:
@@ -181,7 +187,8 @@ def test_the_first_words(net: Net, mode: Mode) -> None:
 
 @pytest.mark.parametrize("poller", [PollPoller, SelectPoller])
 def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> None:
-    """Inside a message callback the engine may send, close, drop and add; nothing arrives from a closed connection."""
+    """In a message callback, the engine may send messages, and close, drop and add peers. Nothing arrives from a closed
+    connection."""
     one, two, three = net.mesh(3, "plain", poller=poller)
 
     def react(node: Node, message: Message) -> None:
@@ -204,7 +211,7 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
 
 
 def test_a_lost_connection_inside_send(net: Net) -> None:
-    """A send that finds the connection lost returns False, and the engine hears of the loss from tick."""
+    """If `send` finds that the connection is lost, it returns False, and the engine is told by `tick`."""
     one, two = net.mesh(2, "plain")
     live(one, two.address).sock.shutdown(socket.SHUT_WR)
     assert not one.send(two, TimeoutNow(1))
@@ -215,7 +222,7 @@ def test_a_lost_connection_inside_send(net: Net) -> None:
 
 
 def test_what_the_engine_raises_passes_through(net: Net) -> None:
-    """An error of the engine's own callback leaves the poll: it must end the node, not vanish."""
+    """An error in the engine's callback is raised by the poll, because it must stop the node."""
     one, two = net.mesh(2, "plain")
 
     def fail(node: Node, message: Message) -> None:
@@ -233,7 +240,6 @@ def test_what_the_engine_raises_passes_through(net: Net) -> None:
 
 
 def test_ipv6(net: Net) -> None:
-    """IPv6 addresses in brackets work."""
     peers = addresses(2, "[::1]")
     hosts = [net.host(address, peers, net.certificates.security("plain")) for address in peers]
     net.run(lambda: all(host.up for host in hosts))
@@ -241,7 +247,7 @@ def test_ipv6(net: Net) -> None:
 
 
 class Names:
-    """What names stand for. None is answered while `answers` is not set."""
+    """A fake resolver. It answers only while `answers` is set."""
 
     def __init__(self) -> None:
         self.known: dict[str, list[str]] = {}
@@ -253,7 +259,7 @@ class Names:
     def __call__(self, host: str, port: int, **how: Any) -> Any:
         if how["flags"] & socket.AI_NUMERICHOST:
             return self._real(host, port, **how)
-        host.encode("idna")  # which raises `UnicodeError`, as the real one does
+        host.encode("idna")  # raises `UnicodeError`, as the real function does
         self.asked.append(host)
         assert self.answers.wait(30)
         if host not in self.known:
@@ -270,13 +276,13 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Names:
 
 @pytest.mark.parametrize("host", ["unknown.test", "a" * 80 + ".test"])
 def test_a_name_that_can_not_be_resolved(net: Net, names: Names, host: str) -> None:
-    """The constructor says why it can't listen, and leaves nothing open."""
+    """The constructor raises an error that says why it can't listen, and leaves nothing open."""
     with pytest.raises(ReplidictError, match="can't be resolved"):
         net.host(f"{host}:7000", [], net.certificates.security("secret"))
 
 
 def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
-    """A node whose own host name stands for loopback, as Debian has it, says so, and what to mend."""
+    """If a node's own host name stands for a loopback address, as Debian sets it up, the node logs a warning."""
     names.known["me.test"] = ["127.0.1.1", "127.0.0.1"]
     for host in ("127.0.0.1", "me.test"):
         assert warnings(caplog) == []
@@ -286,14 +292,14 @@ def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: p
 
 
 def test_names_may_change_their_address(net: Net, names: Names) -> None:
-    """A peer's name is looked up for every call, so a peer that moves is found again."""
+    """A peer's name is looked up for each attempt to connect, so a peer that has moved is found again."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
     a, b = f"a.test:{free_port()}", f"b.test:{free_port()}"
     security = net.certificates.security("secret")
     one, two = net.host(a, [b], security), net.host(b, [a], security)
     net.run(lambda: one.up and two.up)
     net.stop(one)
-    names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]  # the first of them is dead: the other one is tried at once
+    names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]  # the first one is dead: the other is tried at once
     net.run(lambda: not two.up)
     names.known["a.test"] = ["127.0.0.2"]
     moved = net.host(a, [b], security)
@@ -303,14 +309,19 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
 
 
 def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
-    """While a name is being looked up the node goes on, with one thread for it."""
+    """The node goes on while another thread looks up a name. If the lookup takes long, a warning is logged."""
     names.answers.clear()
     one, two = addresses(2, "localhost")
     security = net.certificates.security("secret")
     hosts = [net.host(address, [one, two, "a.test:7000"], security) for address in (one, two)]
     net.run(lambda: all(host.up for host in hosts))
-    net.pass_time(5)
+    net.pass_time(4)
+    assert warnings(caplog) == []
+    net.pass_time(20)
     assert len(names.asked) == 2
+    assert [line.partition(": ")[2] for line in warnings(caplog)] == [
+        "no connection to a.test:7000: its name is still being looked up"
+    ] * 2
     serves(net, hosts)
     names.answers.set()
     net.run(lambda: len(names.asked) > 4, seconds=600)
@@ -318,7 +329,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
 
 
 def test_destroy_waits_for_a_lookup(net: Net, names: Names) -> None:
-    """A lookup under way when the node is closed is waited for, so that no thread outlives the node."""
+    """`destroy` waits for a lookup in progress, so that no thread outlives the node."""
     names.answers.clear()
     host = net.host(f"localhost:{free_port()}", ["a.test:7000"], net.certificates.security("secret"))
     net.pass_time(0.1)
@@ -333,7 +344,7 @@ def test_destroy_waits_for_a_lookup(net: Net, names: Names) -> None:
 def test_loopback_nodes_call_no_one_elsewhere(
     net: Net, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node without credentials calls no one off loopback: whoever answered there would be believed."""
+    """A node without credentials connects only to loopback addresses, because it would trust whoever answers."""
     monkeypatch.setattr(dialing, "dial", lambda target: pytest.fail("called"))
     net.host(f"127.0.0.1:{free_port()}", ["10.0.0.1:7000"], security_for("127.0.0.1:7000", None, None, False))
     net.pass_time(3)
@@ -341,7 +352,8 @@ def test_loopback_nodes_call_no_one_elsewhere(
 
 
 def test_a_socket_connected_to_itself_is_none() -> None:
-    """TCP can connect a port to itself; that is no peer, and would keep the peer from binding its port."""
+    """TCP can connect a port to itself. Such a connection is refused, because it would keep the peer from binding its
+    port."""
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(("127.0.0.1", free_port()))
@@ -351,7 +363,7 @@ def test_a_socket_connected_to_itself_is_none() -> None:
 
 
 def test_the_lesser_address_calls_when_it_is_not_called(net: Net) -> None:
-    """A node that waits in vain for the call of the greater address calls itself, and the one connection stays."""
+    """If the node with the greater address does not connect, the other one does, and they keep that one connection."""
     peers = addresses(2)
     one, two = (net.host(p, peers, net.certificates.security("secret")) for p in peers)
     release = held_back(two)
@@ -364,7 +376,7 @@ def test_the_lesser_address_calls_when_it_is_not_called(net: Net) -> None:
 
 
 def one_event(host: Host, rng: random.Random) -> None:
-    """Have one node take a tick, or the next thing that happened on one of its sockets."""
+    """Let one node handle a tick, or the next event on one of its sockets."""
     listener, connections = host.wire._listener, host.wire._connections
     fd = rng.choice([None, *listener._sockets, *connections])
     if fd is None:
@@ -380,8 +392,8 @@ def one_event(host: Host, rng: random.Random) -> None:
 
 
 def test_simultaneous_calls_settle(net: Net) -> None:
-    """Two nodes that call each other at the same time, in whatever order things happen, end with one connection,
-    made once on either side."""
+    """If two nodes connect to each other at the same time, they end up with one connection, in whatever order things
+    happen, and each engine is told of it once."""
     peers = addresses(2)
     for seed in (*range(300), 1962):
         rng = random.Random(seed)
@@ -404,7 +416,7 @@ def test_simultaneous_calls_settle(net: Net) -> None:
 
 
 def test_a_call_is_given_up_when_the_peer_has_called(net: Net) -> None:
-    """A call under way ends as soon as the peer's own has come through."""
+    """A node gives up its own attempt to connect as soon as the peer has connected."""
     hosts, address = with_a_raw_peer(net, "plain")
     there = "127.0.0.1", int(address.rpartition(":")[2])
     with Stranger(hosts[0]) as stranger, socket.create_server(there, backlog=0) as deaf:
@@ -415,14 +427,15 @@ def test_a_call_is_given_up_when_the_peer_has_called(net: Net) -> None:
 
 
 def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
-    """The greater node believes the lesser one that it has lost their connection, unless it was made just now."""
+    """If the node with the smaller address connects again, the other one concludes that it has lost their connection,
+    and accepts the new one, unless the old one was opened just now."""
     one, two = net.mesh(2, "plain")
     for late in (False, True):
         if late:
             net.pass_time(MISSED_CALL)
         seen = len(two.events)
         peer = one.wire._peers[two.address]
-        old, peer.live = peer.live, None  # it has forgotten
+        old, peer.live = peer.live, None  # as if it had lost the connection
         one.wire._tell_lost(two.address)
         one.wire._dialing.call(peer, net.now + 1)
         net.run(lambda peer=peer: peer.calling is None)  # type: ignore[misc]
@@ -437,7 +450,7 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
 
 
 def test_a_new_connection_replaces_the_old(net: Net) -> None:
-    """A peer that calls again before its old connection is known to be dead gets the new one."""
+    """If a peer connects again before its old connection is known to be dead, the new one replaces it."""
     hosts, address = with_a_raw_peer(net, "secret")
     with Stranger(hosts[0]) as stranger:
         old = RawPeer(net, stranger, hosts[0], address, "secret")
@@ -451,7 +464,8 @@ def test_a_new_connection_replaces_the_old(net: Net) -> None:
 
 
 def test_a_peer_that_never_reads(net: Net) -> None:
-    """What waits for a peer that does not read is bounded; send says so, and the others are served."""
+    """The queue for a peer that does not read is limited: `send` returns False when it is full. Other peers are not
+    affected."""
     hosts, address = with_a_raw_peer(net, "tls")
     with Stranger(hosts[0]) as stranger:
         peer = RawPeer(net, stranger, hosts[0], address, "tls")
@@ -472,7 +486,7 @@ def test_a_peer_that_never_reads(net: Net) -> None:
 
 
 def test_tiny_messages_are_bounded_too(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A queue of many small messages is bounded by what it costs, not by its bytes alone."""
+    """The limit of a queue includes a fixed cost for each message, so the number of tiny messages is limited, too."""
     monkeypatch.setattr(sockets, "SEND_QUEUE_BYTES", 100_000)
     one, two = net.mesh(2, "plain")
     live(one, two.address).sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
@@ -487,7 +501,8 @@ def test_tiny_messages_are_bounded_too(net: Net, monkeypatch: pytest.MonkeyPatch
 
 
 def test_out_of_descriptors(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """When the process is out of file descriptors the listener rests, instead of spinning, and then takes calls."""
+    """If the process has no file descriptors left, the listener pauses instead of looping, and accepts connections
+    later."""
 
     class Exhausted:
         calls = 0
@@ -514,7 +529,8 @@ def test_out_of_descriptors(net: Net, caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -> None:
-    """One line a minute per host, with what was left out, for a bounded number of hosts."""
+    """`LogThrottle` logs one line per minute for each host, and then how many it has left out. It remembers a limited
+    number of hosts."""
     said = LogThrottle("me")
     for second in range(100):
         said.log("h1", float(second), "bad")

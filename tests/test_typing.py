@@ -1,5 +1,4 @@
-"""What a type checker says of programs that use the public names, and of the core: mistakes are found, and nothing
-else."""
+"""What mypy reports for programs that use the public names, and for the core: all mistakes, and nothing else."""
 
 from __future__ import annotations
 
@@ -82,8 +81,8 @@ d.on_stop(5)  # wrong
 
 
 def misspelled() -> Iterator[str]:
-    """`engine.elections.no_such_thing`, and the like of every class of the core, and of all that its methods assign to
-    `self`. What is `Any` has such a name."""
+    """Yield a program that reads a misspelled attribute, such as `engine.elections.no_such_thing`, of every class of
+    the core and of everything that its methods assign to `self`. mypy accepts this only where the type is `Any`."""
     for path in sorted(path for folder in ("raft", "transport") for path in (ROOT / "replidict" / folder).glob("*.py")):
         module = f"replidict.{path.parent.name}.{path.stem}"
         for node in ast.parse(path.read_text()).body:
@@ -100,7 +99,7 @@ PROGRAMS = {"program": PROGRAM, "core": "\n".join(misspelled())}
 
 @pytest.fixture(scope="module")
 def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
-    """The lines of both programs in which `mypy --strict` finds mistakes."""
+    """The lines of both programs in which `mypy --strict` finds errors."""
     folder = tmp_path_factory.mktemp("typing")
     for name, text in PROGRAMS.items():
         (folder / f"{name}.py").write_text(text)
@@ -113,7 +112,7 @@ def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_mistakes_are_found(refused: set[tuple[str, int]], name: str) -> None:
-    """Each line that is marked as wrong is refused, and no other line is."""
+    """mypy reports each line that is marked as wrong, and no other line."""
     lines = PROGRAMS[name].splitlines()
     wrong = {number for number, line in enumerate(lines, 1) if line.endswith("# wrong")}
     assert len(wrong) > 10

@@ -1,4 +1,4 @@
-"""Unauthenticated connections: none gets in, none disturbs the members, and few lines are logged."""
+"""Unauthenticated connections get nothing, don't disturb the members, and cause few log lines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import MembersAre, Propose, encode
 from replidict.security import Mode
 from replidict.transport import admission
-from replidict.transport.admission import UNAUTHENTICATED_MAX
+from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated
 from replidict.transport.dialing import LINES_PER_PEER
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import Refused
@@ -29,11 +29,11 @@ from tests.wire_nets import (
     with_a_raw_peer,
 )
 
-# -- who is refused ---------------------------------------------------------------------------------------------------
+# -- refused connections ----------------------------------------------------------------------------------------------
 
 
 def test_many_names_are_one_line(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """A caller with one invented address after another, none of them proved, gets one line in the log, not one each."""
+    """A caller that claims one invented address after another causes one log line, not one for each address."""
     host = net.mesh(2, "secret")[0]
     caplog.clear()
     with Stranger(host) as stranger:
@@ -45,7 +45,7 @@ def test_many_names_are_one_line(net: Net, caplog: pytest.LogCaptureFixture) -> 
 
 
 def test_a_slow_handshake(net: Net) -> None:
-    """A handshake that trickles in, a byte at a time and never at rest, is cut off after two seconds."""
+    """A handshake that arrives byte by byte, without a pause, is cut off after two seconds."""
     hosts = net.mesh(3, "secret")
     said = handshake_of(net, hosts[0], "127.0.0.1:40000", "secret")
     with Stranger(hosts[0]) as stranger:
@@ -73,10 +73,10 @@ def test_a_slow_handshake(net: Net) -> None:
     ],
 )
 def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: bool, slowness: int) -> None:
-    """Eight calls a millisecond are more than a node keeps. A member still gets in, even if it polls its sockets
-    only every few milliseconds: at its first call, if the flood comes from another host."""
+    """Eight connections per millisecond are more than a node keeps. A member still gets in, even if it polls its
+    sockets only every few milliseconds. If the flood comes from another host, the member gets in within a second."""
     host, returning = net.mesh(2, mode)
-    held_back(host)  # or it would be in by that one's call
+    held_back(host)  # or the returning node would get in when this one connects to it
     net.stop(returning)
     net.run(lambda: not host.up)
     said = b"" if silent else handshake_of(net, host, returning.address, mode)
@@ -90,7 +90,7 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
             del stranger.sockets[:-200]
             net.round()
 
-        while len(host.wire._unauthenticated) < UNAUTHENTICATED_MAX:
+        while len(unauthenticated(host.wire._connections.values())) < UNAUTHENTICATED_MAX:
             flood()
         again = net.host(returning.address, [host.address], net.certificates.security(mode))
         net.hosts.remove(again)
@@ -101,12 +101,12 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
                 flood()
             again.poller.poll(0)
             again.wire.tick(net.now)
-        assert len(host.wire._unauthenticated) <= UNAUTHENTICATED_MAX
+        assert len(unauthenticated(host.wire._connections.values())) <= UNAUTHENTICATED_MAX
         assert source == "127.0.0.1" or net.now < start + 1.0
 
 
 def test_hosts_of_ipv6_are_networks() -> None:
-    """All addresses of a network of 64 bits are one host; those of IPv4 are one each."""
+    """All IPv6 addresses of a 64-bit network count as one host. Each IPv4 address is a host of its own."""
     hosts = [
         admission._host(remote)
         for remote in ("2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "fe80::1%eth0", "10.0.0.1", "10.0.0.2")
@@ -116,7 +116,7 @@ def test_hosts_of_ipv6_are_networks() -> None:
 
 
 def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture) -> None:
-    """A member that connects and hangs up, over and over, gets a few lines in the log, and then a count."""
+    """A member that connects and disconnects again and again causes a few log lines, and then only a count."""
     caplog.set_level(logging.INFO)
     hosts, address = with_a_raw_peer(net, "secret")
     net.pass_time(61)
@@ -133,7 +133,7 @@ def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture
         serves(net, hosts)
 
 
-# -- who is told farewell ---------------------------------------------------------------------------------------------
+# -- nodes that are not members ---------------------------------------------------------------------------------------
 
 
 FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
@@ -141,8 +141,8 @@ FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
 
 @pytest.mark.parametrize("rank", [0, 2], ids=["less than the others", "greater"])
 def test_who_was_removed_is_told(net: Net, rank: int, caplog: pytest.LogCaptureFixture) -> None:
-    """A node that is no member hears from those it calls who is; their engines hear nothing of it, and one line is
-    logged for all its calls."""
+    """When a removed node connects to members, they tell it who the members are. Their engines hear nothing of it, and
+    each member logs one line for all its attempts."""
     peers = addresses(3)
     security = net.certificates.security("secret")
     mesh = [net.host(p, peers, security, farewell=lambda: FAREWELL) for p in peers if p != peers[rank]]
@@ -164,8 +164,8 @@ def test_who_was_removed_is_told(net: Net, rank: int, caplog: pytest.LogCaptureF
 
 
 def test_who_is_no_member_says_who_is(net: Net) -> None:
-    """The first words of a caller that is no member are heard if they are about the members: it may be the called node
-    that was away while all that it knew were replaced. Nothing else of it is heard."""
+    """If a caller is not a member, its first message is read only if it lists the members: the called node may have
+    been away while all members that it knew were replaced. Nothing else from this caller is read."""
     low, high = addresses(2)
     security = net.certificates.security("secret")
     called = net.host(low, [], security, farewell=lambda: FAREWELL)
@@ -179,7 +179,8 @@ def test_who_is_no_member_says_who_is(net: Net) -> None:
 
 @pytest.mark.parametrize("who", ["a stranger", "a client", "a node"])
 def test_who_is_believed_to_know_another_node_here(net: Net, who: str, caplog: pytest.LogCaptureFixture) -> None:
-    """That a node took another's place is heard from proven nodes of the cluster, of which it may know none."""
+    """A caller may say that this node has taken the place of another one. The node believes this only if the caller is
+    an authenticated node of the cluster, which need not be a known member."""
     low, high = addresses(2)
     host = net.host(low, [], net.certificates.security("secret"), farewell=lambda: FAREWELL)
     session = session_for(net, host, "" if who == "a client" else high, "secret")
@@ -208,11 +209,12 @@ def test_who_is_believed_to_know_another_node_here(net: Net, who: str, caplog: p
 
 
 def test_last_words_are_not_waited_for_long(net: Net) -> None:
-    """A connection with who is no member ends within seconds, whatever that one does, and nothing of it is read."""
+    """A connection to a node that is not a member ends within seconds, whatever that node does, and the engine hears
+    nothing of it."""
     host = net.host(addresses(1)[0], [], net.certificates.security("plain"), farewell=lambda: FAREWELL)
     with Stranger(host) as stranger:
         peer = RawPeer(net, stranger, host, "127.0.0.1:40000", "plain")
-        net.run(lambda: host.wire._unauthenticated)
+        net.run(lambda: host.wire._connections)
         start = net.now
         while not closed(peer.sock):
             peer.say(peer_messages.encode(Propose(1, b"x")))
@@ -222,7 +224,7 @@ def test_last_words_are_not_waited_for_long(net: Net) -> None:
 
 
 def test_dropped_while_it_is_let_in(net: Net) -> None:
-    """A node that ceases to be a member in the midst of its handshake is not let in."""
+    """A node that is removed from the members during its handshake is not let in."""
     peers = addresses(2)
     security = net.certificates.security("secret")
 

@@ -1,5 +1,8 @@
-"""Release 0.2.0 and the present one in one cluster, and the way from the one to the other. Real processes; old releases
-come out of the project's history. `pop` stands for what the present level adds: the present nodes are told so."""
+"""Upgrades a cluster from release 0.2.0 to the current one, and runs both releases side by side, in real processes.
+
+The old releases come from the project's history. The current nodes are told that `pop` needs the current feature level,
+so it stands for whatever that level adds.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +26,13 @@ from tests.clusters import free_addresses, wait_until
 from tests.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
 
 STANDSTILL = 10.0
-"""Seconds for which no node may acknowledge anything: twenty election timeouts, for machines that are busy."""
+"""The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
+busy."""
 
 
 @contextmanager
 def cluster(root: Path, count: int = 3, addresses: list[str] | None = None) -> Iterator[list[Process]]:
-    """So many nodes of 0.2.0, ready."""
+    """Start this many nodes of release 0.2.0."""
     addresses = addresses or own_addresses(count)
     nodes = [Process(root / f"n{number}", each, [other for other in addresses if other != each])
              for number, each in enumerate(addresses)]  # fmt: skip
@@ -53,7 +57,8 @@ def upgrade(node: Process, *, kill: bool) -> None:
 
 
 class Load:
-    """Writes and increments on every node that runs, one after the other on each, and what was acknowledged."""
+    """Writes and increments through every running node, one call at a time on each, and records what was
+    acknowledged."""
 
     def __init__(self, nodes: list[Process]) -> None:
         self.acknowledged: dict[str, int] = {}
@@ -93,7 +98,7 @@ class Load:
 
 
 def refused(node: Process) -> str:
-    """What a write of the present level is refused with."""
+    """Return the error of a write that needs the current feature level."""
     answer = node.call("pop", "no such key", None)
     assert answer.error == "NotCommitted", answer
     return answer.message
@@ -101,9 +106,9 @@ def refused(node: Process) -> str:
 
 @pytest.mark.parametrize("leader_first", [True, False], ids=["leader first", "leader last"])
 def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, leader_first: bool) -> None:
-    """Old and new nodes mix (promise 14): nothing acknowledged is lost, no two nodes differ, and nothing stands still
-    for longer than an election. What the old ones don't know is refused with their address and release, until the
-    last of them is upgraded; from then on it works, on every node."""
+    """While old and new nodes run side by side, no acknowledged write is lost, all copies are equal, and writes stop
+    for no longer than an election takes. Until the last node is upgraded, writes that the old nodes don't know are
+    refused, and the error names these nodes and their release. After that, they work on every node."""
     with cluster(tmp_path) as nodes:
         first = leader(nodes)
         order = [first, *(node for node in nodes if node is not first)]
@@ -134,7 +139,8 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, leader_fi
 
 
 def test_until_the_level_is_raised_the_old_release_may_be_put_back(tmp_path: Path) -> None:
-    """A node of a mixed cluster whose upgrade is taken back goes on with what it had, and so does the cluster."""
+    """As long as the feature level has not been raised, upgraded nodes can go back to the old release and keep their
+    data."""
     with cluster(tmp_path) as nodes:
         nodes[0].do("set", "k", 1)
         for node in nodes[:2]:
@@ -149,7 +155,8 @@ def test_until_the_level_is_raised_the_old_release_may_be_put_back(tmp_path: Pat
 
 
 def image(path: Path) -> dict[str, str]:
-    """The files of a directory, byte for byte, but those that SQLite makes anew each time, and the lock."""
+    """Return the hashes of the files in a directory, without the lock and the files that SQLite makes anew each
+    time."""
     names = (FILE_NAME, f"{FILE_NAME}-wal", "mark")
     return {name: hashlib.sha256((path / name).read_bytes()).hexdigest() for name in names if (path / name).exists()}
 
@@ -157,8 +164,8 @@ def image(path: Path) -> dict[str, str]:
 @pytest.mark.parametrize("release", old_release.COMMITS)
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "closed"])
 def test_a_downgrade_is_refused(tmp_path: Path, kill: bool, release: str) -> None:
-    """The old release refuses a directory whose log goes beyond it, in words, and leaves its files as they are; the
-    present one opens it again."""
+    """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
+    stay unchanged, so the current release can open them again."""
     node = Process(tmp_path / "n")
     node.tree = old_release.sources(release)
     node.start()
@@ -189,7 +196,7 @@ def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedP
 
 
 def test_the_commands_of_both_releases_talk_to_nodes_of_both(tmp_path: Path) -> None:
-    """`replidict` of either release shows what nodes of either say, and has them write."""
+    """The `replidict` command of either release can read from nodes of either release, and write to them."""
     with cluster(tmp_path, 2) as nodes:
         upgrade(nodes[1], kill=False)
         for tree in (ROOT, old_release.sources("0.2.0")):
@@ -205,7 +212,7 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(tmp_path: Path) -> 
 
 
 def test_the_first_release_is_told_to_upgrade(tmp_path: Path) -> None:
-    """0.1.0 is no member beside this release, nor its client, and says why."""
+    """A node of release 0.1.0 can't join this release, its command can't read the status, and both errors say why."""
     (here, there) = own_addresses(2)
     node, old = Process(tmp_path / "n", here), Process(tmp_path / "old", there)
     old.tree = old_release.sources("0.1.0")
@@ -222,8 +229,8 @@ def test_the_first_release_is_told_to_upgrade(tmp_path: Path) -> None:
 
 
 def test_members_that_are_known_by_another_spelling(tmp_path: Path) -> None:
-    """0.2.0 took addresses as they were written. Its nodes can be upgraded one by one with others that mean the same,
-    and be removed by any."""
+    """Release 0.2.0 kept addresses as they were written. Its nodes can be upgraded one by one with another spelling of
+    the same addresses, and removed under any spelling."""
     ports = [address.rpartition(":")[2] for address in free_addresses(3)]
     with cluster(tmp_path, addresses=[f"[0:0::1]:{port}" for port in ports]) as nodes:
         for number, node in enumerate(nodes):
@@ -238,7 +245,8 @@ def test_members_that_are_known_by_another_spelling(tmp_path: Path) -> None:
 
 
 def test_an_old_release_can_not_join_a_raised_cluster(tmp_path: Path) -> None:
-    """It is told which release it is, and what to do; the upgraded one comes in by the same directory."""
+    """A node of an old release can't join after the feature level was raised, and the error says what to do. Once
+    upgraded, it can join with the same directory."""
     with cluster(tmp_path) as nodes:
         for node in nodes:
             upgrade(node, kill=False)
@@ -258,8 +266,8 @@ def test_an_old_release_can_not_join_a_raised_cluster(tmp_path: Path) -> None:
 
 
 def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(tmp_path: Path) -> None:
-    """A node of the present release joins by an old member, and an old one by a new member; each holds the level down
-    until it is upgraded."""
+    """A new node can join through an old member, and an old node through a new member. The feature level is not raised
+    before all nodes are upgraded."""
     with cluster(tmp_path, 2) as nodes:
         upgrade(nodes[1], kill=False)
         joiners = [Process(tmp_path / f"joiner{number}", address) for number, address in enumerate(own_addresses(2))]

@@ -1,4 +1,7 @@
-"""A write-ahead log whose end is torn, and one that is damaged: told apart; and the mark."""
+"""Tells a write-ahead log with a torn end from a damaged one, and tests the high-water mark.
+
+The rules are those of `storage/database.py` and `storage/high_water_mark.py`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tests.storage_support import FRAME, WAL, Rig, flip, image, in_memory, put, 
 
 FLIPS = 100
 MADE_BYTES = 5 * 1024 * 1024
-"""`FRAMES` of 4,120 bytes, with room to spare."""
+"""The initial size of the log: enough for `FRAMES` frames of 4,120 bytes, and some more."""
 
 
 @pytest.fixture
@@ -35,7 +38,8 @@ def tmp_path() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def growing(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, tuple[Any, ...]]]:
-    """Images of one node, each taken when a write had just been acknowledged; the log begins anew in none of them."""
+    """Disk images of one node, each taken right after a write was acknowledged. In none of them has the log started
+    over."""
     path = tmp_path_factory.mktemp("growing")
     one = Rig(path / "n")
     one.put("first", 0)
@@ -53,7 +57,7 @@ def torn_ends(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes
     yield after
     for length in sorted({*range(0, len(new), 512), *range(0, len(new), FRAME), *range(24, len(new), FRAME)}):
         yield before + new[:length]
-    for _ in range(20):  # sectors reach the disk in any order; those that did not are zeros, or what was there
+    for _ in range(20):  # sectors reach the disk in any order; the others have zeros or old data
         sectors = [new[start : start + 512] for start in range(0, len(new), 512)]
         yield before + b"".join(
             rng.choice([each, each, bytes(len(each)), rng.randbytes(len(each))]) for each in sectors
@@ -61,9 +65,9 @@ def torn_ends(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes
 
 
 def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path) -> None:
-    """A disk image that lost what came after the last sync, or holds the next transaction in part, in any order of its
-    sectors, is not taken for damage (rule 1); it opens and has every acknowledged write, and the unacknowledged one
-    wholly or not at all (promises 1, 4)."""
+    """If a crash loses what was written after the last sync, or leaves the next transaction half written, in any order
+    of its sectors, this is not taken for damage (rule 1). The node can be opened, and has every acknowledged write, and
+    all or nothing of the next one."""
     rng, seen = random.Random(7), set()
     for (one, everything), (following, with_next) in pairwise(growing):
         before, after = written((one / WAL).read_bytes()), written((following / WAL).read_bytes())
@@ -84,7 +88,8 @@ def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[A
 
 
 def test_two_crashes_in_a_row(tmp_path: Path) -> None:
-    """What a first crash left torn is no damage after a second one: each run has a log of its own (rule 1)."""
+    """What a first crash left half written is not taken for damage after a second one, because each run begins with an
+    empty log (rule 1)."""
 
     def lose_first_frame(wal: bytes, following: bytes) -> bytes:
         end = 32
@@ -110,7 +115,7 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
 
 
 def frames_of(wal: bytes) -> list[bool]:
-    """For each frame with the log's salts from its start: does a transaction end here?"""
+    """Return, for each frame from the start that has the log's salts, whether it ends a transaction."""
     found = []
     for start in range(32, len(wal), FRAME):
         if wal[start + 8 : start + 16] != wal[16:24]:
@@ -122,7 +127,8 @@ def frames_of(wal: bytes) -> list[bool]:
 def test_damage_before_the_last_transaction_is_seen(
     growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path
 ) -> None:
-    """Any flipped bit in a frame's page or checksum that two transactions follow is damage (rule 2)."""
+    """A flipped bit in the page or the checksum of a frame is detected if two transactions follow (rule 2). A flipped
+    bit in the header always is (rule 3)."""
     wal, rng = written((growing[-1][0] / WAL).read_bytes()), random.Random(9)
     ends = [number for number, end in enumerate(frames_of(wal)) if end]
     file = tmp_path / FILE_NAME
@@ -145,7 +151,7 @@ def test_damage_before_the_last_transaction_is_seen(
 
 
 def test_a_log_that_began_anew_is_whole(tmp_path: Path) -> None:
-    """Frames left over from before a checkpoint belong to nobody, and are no damage (fileformat2, section 4)."""
+    """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
     with rig(tmp_path / "n") as one:
         one.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
         one.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
@@ -159,8 +165,7 @@ def test_a_log_that_began_anew_is_whole(tmp_path: Path) -> None:
 
 
 def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
-    """A file without a write-ahead log was closed; one with the beginning of a header, or of zeros only, never had
-    anything in it."""
+    """A missing write-ahead log is not taken for damage, nor is one that is empty or has only zeros."""
     assert check_wal(tmp_path / FILE_NAME) is None
     for length in (0, 1, 31, 33, 5000):
         (tmp_path / WAL).write_bytes(bytes(length))
@@ -171,8 +176,8 @@ def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
 
 
 def test_the_log_is_as_long_from_the_start_as_it_gets(tmp_path: Path) -> None:
-    """Writes find room in the log that was made with the file: to sync a file that grows costs more. It is whole before
-    anything is written to it, too."""
+    """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
+    before anything is written to it."""
     with rig(tmp_path / "n") as one:
         made = image(tmp_path / "n", tmp_path / "made")
         assert not any((made / WAL).read_bytes())
@@ -182,7 +187,7 @@ def test_the_log_is_as_long_from_the_start_as_it_gets(tmp_path: Path) -> None:
         assert (tmp_path / "n" / WAL).stat().st_size == MADE_BYTES
 
 
-# -- the mark -------------------------------------------------------------------------------------------------------
+# -- the high-water mark --------------------------------------------------------------------------------------------
 
 
 def marked(path: Path, *noted: tuple[int, str | None, int, int]) -> HighWaterMark:
@@ -209,13 +214,13 @@ def marked(path: Path, *noted: tuple[int, str | None, int, int]) -> HighWaterMar
     ],
 )
 def test_the_mark_is_a_lower_bound(tmp_path: Path, found: tuple[int, str | None, int, int], fine: bool) -> None:
-    """A file passes if it holds at least the term, the vote and the entries that were noted (rule 1)."""
+    """A database passes if it has at least the term, the vote and the entries that the mark records (rule 1)."""
     with closing(marked(tmp_path / "mark", (3, None, 1, 9), (3, "a", 1, 10))) as mark:
         assert (mark.verify(*found) is None) is fine
 
 
 def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
-    """Whatever is left of the slot written last, the other one counts; without either, nothing is known (rule 2)."""
+    """If the slot that was written last is damaged, the other one counts. If both are, nothing is checked (rule 2)."""
     marked(tmp_path / "mark", (1, None, 0, 5), (1, None, 0, 6), (1, None, 0, 7)).close()
     whole = (tmp_path / "mark").read_bytes()
     last = whole.index(struct.pack("<Q", 3))
@@ -232,8 +237,8 @@ def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
 
 
 def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
-    """At every moment of a node's life, cuts, votes and snapshots included, the file passes its own mark, however old
-    a power cut may leave that (rule 1)."""
+    """At any time, whatever has been truncated, voted or installed, a node's database passes the check against its own
+    mark, even if a power cut leaves an older mark (rule 1)."""
     rng = random.Random(11)
     source = Rig(tmp_path / "source")
     source.put_many("s", 600)

@@ -1,4 +1,4 @@
-"""Watches on real dicts: `watch`, what it begins with, what it gives, and how it ends."""
+"""Watches of real dicts: how they begin, what they return, and how they end."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def rest(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:
 
 
 def fold(state: dict[Any, Any], changes: list[Change[Any, Any]]) -> dict[Any, Any]:
-    """What a dict becomes by changes; the values before must be right."""
+    """Apply changes to a dict, and check their previous values."""
     for change in changes:
         if change.kind == "snapshot":
             state.clear()
@@ -48,7 +48,7 @@ def fold(state: dict[Any, Any], changes: list[Change[Any, Any]]) -> dict[Any, An
 
 
 def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
-    """A watch tells every way to change a key, with value and previous value, one `Change` a command."""
+    """A watch reports every kind of change, with the value and the previous value, in one `Change` for each command."""
     d["old"] = 0
     with d.watch() as watch:
         assert watch.revision == d.revision == 1
@@ -81,7 +81,8 @@ def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
 
 
 def test_one_key_or_a_prefix(d: Dict) -> None:
-    """Only changes of what is watched are told, keys are equal as in a dict, and of a command the rest is left out."""
+    """A watch of a key or a prefix returns only the changes that it covers. Keys are equal if they are equal in a
+    dict."""
     with d.watch(1) as one, d.watch(prefix="a/") as some, d.watch(prefix="") as texts:
         d[True] = "x"
         d.update({"a/1": 1, "b": 2, "a/2": 3, 1.0: "y"})
@@ -96,7 +97,8 @@ def test_one_key_or_a_prefix(d: Dict) -> None:
 
 
 def test_there_are_no_patterns(d: Dict) -> None:
-    """A key or prefix that looks like a pattern, and that no key has, gets a warning that names the prefix to write."""
+    """A key or a prefix that looks like a pattern causes a warning that names the prefix to use, unless there is such a
+    key."""
     d["job/1"] = 1
     with pytest.warns(UserWarning, match=r"write watch\(prefix='job/'\)") as warned:
         d.watch("job/*").close()
@@ -113,8 +115,8 @@ def test_there_are_no_patterns(d: Dict) -> None:
 
 
 def test_what_was_acknowledged_can_be_read_at_once(d: Dict) -> None:
-    """When a write returns, its change is there to be read on this node; a watch that has nothing to tell has moved on
-    to what is applied."""
+    """When a write returns, its change can already be read on this node. The `revision` of a watch advances even if
+    there is no change for it."""
     with d.watch() as all_keys, d.watch("other") as other:
         for number in range(300):
             revision = d.set("k", number)
@@ -125,7 +127,7 @@ def test_what_was_acknowledged_can_be_read_at_once(d: Dict) -> None:
 
 
 def test_next_waits_for_a_change_and_no_longer(d: Dict) -> None:
-    """`next` wakes for a change, and gives None when there was none within the timeout."""
+    """`next` returns as soon as there is a change, or None if there is none within the timeout."""
     with d.watch("k") as watch:
         assert watch.next(0.01) is None
         threading.Timer(0.05, d.set, ("k", 1)).start()
@@ -137,7 +139,7 @@ def test_next_waits_for_a_change_and_no_longer(d: Dict) -> None:
 
 
 def test_arguments_are_checked(d: Dict) -> None:
-    """What makes no sense is refused, by name, and nothing stays open."""
+    """Invalid arguments raise an error that names them, and leave no watch open."""
     for arguments in (
         {"prefix": 1}, {"key": "a", "prefix": "b"}, {"after": -1}, {"after": True}, {"after": "1"}, {"after": 2**63},
         {"after": 1, "snapshot": True},
@@ -153,7 +155,8 @@ def test_arguments_are_checked(d: Dict) -> None:
 
 
 def test_a_snapshot_and_what_follows_have_no_gap(d: Dict) -> None:
-    """Watches that begin with the state while others write end up with the state, and no value before is wrong."""
+    """A watch that begins with a snapshot while others write gets every later change, with the right previous
+    values."""
     stop = threading.Event()
 
     def write(name: int) -> None:
@@ -184,7 +187,8 @@ def test_a_snapshot_and_what_follows_have_no_gap(d: Dict) -> None:
 
 
 def test_closing_a_watch_ends_it(d: Dict) -> None:
-    """Iteration ends quietly, also while it waits in another thread; `next` raises `ClosedError`."""
+    """If a watch is closed, iteration ends without an error, even if it is waiting in another thread. `next` raises
+    `ClosedError`."""
     watch = d.watch()
     d["a"] = 1
     found: list[Any] = []
@@ -202,12 +206,13 @@ def test_closing_a_watch_ends_it(d: Dict) -> None:
 
 
 def test_closing_the_dict_ends_watches(tmp_path: Path) -> None:
-    """Both ways to read raise `ClosedError` when the dict is closed, also where they wait; none can be opened."""
+    """If the dict is closed, iteration and `next` raise `ClosedError`, even if they are waiting, and no new watch can
+    be opened."""
     d: Dict = ReplicatedDict(tmp_path / "d")
     watch, other = d.watch(), d.watch("k")
     with ThreadPoolExecutor(2) as pool:
         reading: list[Future[Any]] = [pool.submit(watch.next), pool.submit(lambda: list(other))]
-        wait(reading, 0.05)  # in vain
+        wait(reading, 0.05)  # until both are waiting
         d.close()
         assert [type(each.exception(PATIENCE)) for each in reading] == [ClosedError] * 2
     for read in (watch.next, lambda: next(other), d.watch):
@@ -218,7 +223,8 @@ def test_closing_the_dict_ends_watches(tmp_path: Path) -> None:
 
 
 def test_a_forgotten_watch_is_named_and_ends(d: Dict) -> None:
-    """Who forgets to close a watch gets a `ResourceWarning`; neither a closed one nor one of a closed dict is named."""
+    """A watch that is dropped without being closed causes a `ResourceWarning` that names it, unless its dict is
+    closed."""
     watch: Watch[Any, Any] = d.watch("settings")
     gone = weakref.ref(watch)
     assert watch.next(0) is None
@@ -239,7 +245,7 @@ def test_a_forgotten_watch_is_named_and_ends(d: Dict) -> None:
 
 
 def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
-    """A handler that closes the very watch in which the main thread waits, and opens others, ends the wait."""
+    """A signal handler can open other watches, and close the one for which the main thread is waiting."""
     watch = d.watch()
 
     def handle(*_: object) -> None:
@@ -256,7 +262,7 @@ def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
 
 
 def test_a_forked_child_has_no_watch(d: Dict) -> None:
-    """In a child a watch of the parent's dict says so, as the dict does, and does not end as if it had been closed."""
+    """In a forked child, a watch of the parent's dict raises `ClosedError`, as the dict does, and does not just end."""
     with d.watch() as watch:
         assert in_child(lambda: raised_by(lambda: list(watch))) == repr(ClosedError)
         d["a"] = 1
@@ -264,8 +270,8 @@ def test_a_forked_child_has_no_watch(d: Dict) -> None:
 
 
 def test_a_watcher_that_is_too_slow_is_told(tmp_path: Path) -> None:
-    """What is dropped before it was read is a `HistoryLost`, again and again, with where to go on; `resync` gives the
-    state instead."""
+    """If changes were dropped before a watch has read them, each read raises `HistoryLost`, which says where to
+    continue. With `resync`, the watch returns a snapshot instead."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(history_entries=10)) as d:
         plain, again = d.watch(), d.watch(resync=True)
         for number in range(25):
@@ -290,7 +296,8 @@ def test_a_watcher_that_is_too_slow_is_told(tmp_path: Path) -> None:
 
 
 def test_a_revision_of_another_cluster(d: Dict) -> None:
-    """Who continues after a revision that this cluster never had is told, or gets a snapshot."""
+    """If a watch continues after a revision that this cluster never had, it raises `HistoryLost`, or returns a snapshot
+    with `resync`."""
     d["a"] = 1
     beyond = d.status().revision + 1000
     with d.watch(after=beyond) as watch, pytest.raises(HistoryLost, match="from another cluster"):
@@ -302,7 +309,7 @@ def test_a_revision_of_another_cluster(d: Dict) -> None:
 
 
 def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
-    """After a clean restart `after=` the last revision goes on, with the value before."""
+    """After a clean restart, a watch can continue after the last revision, and still gets the previous value."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         revision = d.set("k", 4)
     with ReplicatedDict[Any, Any](tmp_path / "d") as d, d.watch(after=revision) as watch:
@@ -311,8 +318,8 @@ def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
 
 
 def test_values_are_decoded_by_who_reads(tmp_path: Path) -> None:
-    """The codec of the dict decodes, in the thread of the watcher; each watcher gets values of its own; one that can't
-    be decoded is an error, not a gap."""
+    """Values are decoded in the thread that reads the watch, separately for each watch. A value that can't be decoded
+    raises an error, and its change is not skipped."""
     decoded: list[threading.Thread] = []
 
     class Codec:
@@ -341,7 +348,8 @@ def test_values_are_decoded_by_who_reads(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("key", [ANY, "k0"], ids=["all", "one key"])
 def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) -> None:
-    """What is dropped before the snapshot of a watch is taken is told as lost, and not passed over."""
+    """If changes are dropped before a watch has returned its snapshot, it then raises `HistoryLost`, and does not skip
+    them."""
     with ReplicatedDict[str, int](tmp_path / "d", options=Options(history_entries=10)) as d:
         d["k0"] = 0
         with d.watch(key, snapshot=True) as watch:
@@ -354,7 +362,7 @@ def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) ->
 
 
 def test_a_snapshot_counts_once_it_is_returned(tmp_path: Path) -> None:
-    """Until a watch has returned its first snapshot, its `revision` passes over no change."""
+    """The `revision` of a watch does not include the first snapshot until this has been returned."""
     with ReplicatedDict[str, int](tmp_path / "d", options=Options(history_entries=10)) as d:
         for number in range(25):
             d["k"] = number

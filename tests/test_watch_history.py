@@ -1,4 +1,4 @@
-"""The history of a node: what cursors read of it, whatever is written, dropped and installed meanwhile."""
+"""The history of a node: what cursors read while changes are written and dropped, and snapshots are installed."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ Told = tuple[str, Any, Any, Any]  # kind, key, value, previous
 
 
 class Model:
-    """A plain dict, and all that ever happened to it."""
+    """A plain dict, and everything that ever happened to it."""
 
     def __init__(self) -> None:
         self.items: dict[Any, Any] = {}
-        self.told: list[list[Told] | None] = [[]]  # by revision; None: nobody can know
+        self.told: list[list[Told] | None] = [[]]  # by revision; None if the changes are unknown
 
     def set(self, pairs: list[tuple[Any, Any]]) -> None:
         events: list[Told] = []
@@ -50,7 +50,7 @@ class Model:
 
 
 class World:
-    """A machine, its history, its model and cursors, driven by one list of commands."""
+    """A state machine and its history, a model of them, and readers, all driven by one list of commands."""
 
     def __init__(self, entries: int, most_bytes: int, tell_at_most: int) -> None:
         self.machine = StateMachine(DEFAULT_CODEC, tell_at_most)
@@ -111,7 +111,7 @@ class World:
         self.history.reset()
 
     def lost(self, interest: Interest, revision: int) -> bool:
-        """Is something of interest behind this revision dropped?"""
+        """Whether a change that this interest covers was dropped after this revision."""
         return any(
             told is None or any(interest.covers(place_of(key)) for _, key, _, _ in told)
             for told in self.model.told[revision + 1 : self.history.oldest + 1]
@@ -119,7 +119,7 @@ class World:
 
 
 class Reader:
-    """A cursor, and what it must find."""
+    """A cursor, and what it must read."""
 
     def __init__(self, world: World, interest: Interest, after: int) -> None:
         self.world, self.interest, self.last = world, interest, after
@@ -140,7 +140,7 @@ class Reader:
         except HistoryLost as error:
             told_lost = error
         if told_lost is not None:
-            # One that waits for a later state than this node had is told by what comes before it, too.
+            # A cursor that was opened at a later revision than this node had may be told of a loss, too.
             assert lost or self.ahead, f"{self.interest} at {self.last}: {told_lost}"
             assert told_lost.oldest == world.history.oldest and told_lost.current == world.machine.revision
             assert self.woken
@@ -203,8 +203,9 @@ steps = st.one_of(
     st.sampled_from([2, 1_000]),
 )
 def test_every_cursor_reads_all_or_is_told(script: list[Any], entries: int, most_bytes: int, tell_at_most: int) -> None:
-    """Whatever is written, dropped or installed: a cursor reads each change of interest once, in order, whole commands
-    with the values before, and is woken for it; or it is told that one is lost, and only if one is."""
+    """Whatever is written, dropped or installed, a cursor is woken for each change that it wants, and reads it once and
+    in order, with its whole command and the previous values. If a change was lost, and only then, it raises
+    `HistoryLost`."""
     world = World(entries, most_bytes, tell_at_most)
     readers = world.reader_of
     for name, *rest in script:
@@ -239,7 +240,7 @@ def test_every_cursor_reads_all_or_is_told(script: list[Any], entries: int, most
 
 
 def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
-    """A watcher that never reads holds nothing: the history stays within its bounds, with and without it."""
+    """A watcher that never reads does not keep changes in memory: the history stays within its limits."""
     world = World(1_000_000, 1 << 20, 1_000)
     idle = Reader(world, Interest(), 0)
     for number in range(2_000):
@@ -253,7 +254,7 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
 
 
 def test_many_watches_of_single_keys_cost_what_one_costs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write looks up its own key and asks nobody else: of 10,000 that watch other keys none is even looked at."""
+    """A write looks up only the watchers of its own key, and does not even look at 10,000 others."""
     world = World(1_000, 1 << 20, 1_000)
     others = [Reader(world, Interest(key=frozenset((number,))), 0) for number in range(10_000)]
     mine = Reader(world, Interest(key=frozenset(("k",))), 0)
@@ -279,8 +280,8 @@ def test_many_watches_of_single_keys_cost_what_one_costs(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("number", range(3))
 def test_readers_in_other_threads(number: int) -> None:
-    """Readers at full speed in threads of their own see each revision once, in order, while another thread writes; the
-    interpreter switches as often as it can."""
+    """Readers in other threads see each revision once and in order during writes, even if the interpreter switches
+    threads as often as it can."""
     world = World(1_000_000, 1 << 30, 1_000)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -317,7 +318,8 @@ def test_readers_in_other_threads(number: int) -> None:
 
 
 def test_a_wake_up_in_the_middle_of_anything() -> None:
-    """Closing from within a wake-up, as a signal handler or the collector may, disturbs nobody: no lock is held."""
+    """A cursor can be closed while it is being woken, as a signal handler or the garbage collector might do. The others
+    are still woken, because there is no lock."""
     world = World(100, 1 << 20, 1_000)
     others = [Reader(world, Interest(), 0) for _ in range(3)]
     closing = Cursor(world.history, Interest(), lambda: closing.close(), 0)

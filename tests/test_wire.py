@@ -1,4 +1,5 @@
-"""The handshake and the frames, two ends over a fake link: who gets in, and what can be done to the bytes between."""
+"""The handshake and the frames, with two ends over a fake link: who gets in, and what happens if the bytes are
+changed."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ from replidict.transport.handshake import (
 from replidict.version import THIS, Release
 from tests.wire_support import MODES, SECRET, Certificates
 
-HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller, and who is called
+HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
 MAX_FRAME = 1 << 20
 SAID: list[Message] = [
     TimeoutNow(3),
@@ -60,7 +61,7 @@ def never(*said: object) -> Any:
 
 
 class End:
-    """One end of the link, and what it has heard."""
+    """One end of the link, and what it has received."""
 
     def __init__(
         self,
@@ -77,24 +78,27 @@ class End:
         key = stretched(security.secret.decode(), cluster) if security.mode == "secret" else b""
         self.admitted: list[tuple[str, str]] = []
 
-        def asked(address: str, node_id: str) -> tuple[str, str] | None:
-            self.admitted.append((address, node_id))
-            reason = admit(address, node_id)
+        def asked(hello: Hello) -> tuple[str, str] | None:
+            if (reason := may_call(hello.address)) is not None:
+                return "member", reason
+            if (reason := meet(hello.address, hello.release)) is not None:
+                return "version", reason
+            self.admitted.append((hello.address, hello.node_id))
+            reason = admit(hello.address, hello.node_id)
             return None if reason is None else ("identity", reason)
 
         self.session = WireSession(
             NodeIdentity(cluster, f"id of {address}", address), security, key,
-            called=called, max_frame_bytes=MAX_FRAME, may_call=may_call, admit=asked, farewell=farewell,
-            meet=meet,
+            called=called, max_frame_bytes=MAX_FRAME, admit=asked, farewell=farewell,
         )  # fmt: skip
         self.opened = 0
         self.heard: list[Any] = []
         self.error: WireError | None = None
-        self.sent = bytearray()  # all that it put on the link
+        self.sent = bytearray()  # everything that it has sent
         self.session.start()
 
     def take(self) -> bytes:
-        """What it has for the link now."""
+        """Return what it has to send now."""
         out = b"".join(bytes(self.session.encrypt(framed)) for framed in self.session.take_output())
         out += self.session.encrypt(b"")
         self.sent += out
@@ -107,7 +111,7 @@ class End:
         return out
 
     def receive(self, data: bytes) -> None:
-        """Never raises anything but WireError, and nothing at all after that."""
+        """Pass data to the session. It may raise only `WireError`, and nothing after that."""
         try:
             for event in self.session.receive(data):
                 if event is OPENED:
@@ -132,7 +136,7 @@ def chunks(data: bytes, cut: random.Random | None) -> Iterator[bytes]:
 
 
 def link(one: End, two: End, cut: random.Random | None = None) -> None:
-    """Carry bytes until both are silent."""
+    """Carry bytes until neither end has any to send."""
     busy = True
     while busy:
         busy = False
@@ -143,7 +147,7 @@ def link(one: End, two: End, cut: random.Random | None = None) -> None:
 
 
 def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
-    """A caller and a called end that have accepted each other."""
+    """Return a caller and a called end that have accepted each other."""
     caller, called = End(HIGH, security, called=LOW), End(LOW, security, called=None)
     link(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
@@ -156,43 +160,37 @@ def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End
 @given(st.lists(st.binary(min_size=1, max_size=300), max_size=20), st.integers(0, 2**32))
 def test_frames_come_out_as_they_went_in(bodies: list[bytes], seed: int) -> None:
     """However a stream of frames is chunked, the same bodies come out in order."""
-    reader, out, cut = FrameReader(300), [], random.Random(seed)
-    for chunk in chunks(b"".join(map(frame, bodies)), cut):
-        reader.feed(chunk)
-        while (body := reader.next()) is not None:
-            out.append(bytes(body))
-    assert out == bodies
+    reader, stream = FrameReader(300), b"".join(map(frame, bodies))
+    assert [bytes(body) for chunk in chunks(stream, random.Random(seed)) for body in reader.cut(chunk)] == bodies
 
 
 @pytest.mark.parametrize("claimed", [0, 301, 4 * 1024**3 - 1])
 def test_length_is_checked_before_anything_is_kept(claimed: int) -> None:
-    """A frame that claims more than is allowed, or nothing, is refused by its length alone."""
-    reader = FrameReader(300)
-    reader.feed(claimed.to_bytes(4, "big"))
+    """A frame that claims to be too long, or empty, is refused by its length alone."""
     with pytest.raises(WireError, match=str(claimed)):
-        reader.next()
+        list(FrameReader(300).cut(claimed.to_bytes(4, "big")))
 
 
 def test_frames_behind_a_bad_one_do_not_hide_those_before() -> None:
-    """What came whole before a bad frame is delivered, then the error."""
+    """Complete frames before a bad one are delivered, and then the error is raised."""
     caller, called = pair(security_for(LOW, None, None, False))
     called.receive(caller.say(SAID[0]) + b"\xff\xff\xff\xff")
     assert (called.heard, called.code) == (SAID[:1], "protocol")
 
 
 def test_strangers_get_4_kib() -> None:
-    """Until the handshake is done no frame may be longer than 4 KiB."""
+    """Until the handshake is complete, a frame may have at most 4 KiB."""
     stranger = End(LOW, security_for(LOW, None, None, False), called=None)
     stranger.receive((4097).to_bytes(4, "big"))
     assert stranger.code == "protocol"
 
 
 def test_hkdf_is_rfc_5869() -> None:
-    """Keys are derived as in RFC 5869 (its test cases 1 and 3)."""
-    okm = hkdf(b"\x0b" * 22, bytes(range(13)), bytes(range(0xF0, 0xFA)), 42)
-    assert okm.hex() == "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865"
-    okm = hkdf(b"\x0b" * 22, b"", b"", 42)
-    assert okm.hex() == "8da4e775a563c18f715f802a063c5a31b8a11f5c5ee1879ec3454e5f3c738d2d9d201395faa4b61a96c8"
+    """Keys are derived as in RFC 5869 (the first 32 bytes of its test cases 1 and 3)."""
+    okm = hkdf(b"\x0b" * 22, bytes(range(13)), bytes(range(0xF0, 0xFA)))
+    assert okm.hex() == "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf"
+    okm = hkdf(b"\x0b" * 22, b"", b"")
+    assert okm.hex() == "8da4e775a563c18f715f802a063c5a31b8a11f5c5ee1879ec3454e5f3c738d2d"
 
 
 # -- the handshake ----------------------------------------------------------------------------------------------------
@@ -202,7 +200,7 @@ def test_hkdf_is_rfc_5869() -> None:
 @given(seed=st.integers(0, 2**32))
 @slow
 def test_both_sides_open_and_hear_everything(mode: Mode, certificates: Certificates, seed: int) -> None:
-    """In every mode and however the bytes are chunked, both sides open once and hear all messages in order."""
+    """In every mode, and however the bytes are chunked, both sides open once and receive all messages in order."""
     cut = random.Random(seed)
     caller, called = pair(certificates.security(mode), cut)
     for message in SAID:
@@ -216,7 +214,7 @@ def test_both_sides_open_and_hear_everything(mode: Mode, certificates: Certifica
 
 
 def refused(caller: End, called: End, code: str) -> str:
-    """Neither side opens, and both know why."""
+    """Check that neither side opens and both know why. Returns the error text."""
     link(caller, called)
     assert (caller.opened, called.opened) == (0, 0)
     assert (caller.code, called.code) == (code, code)
@@ -234,7 +232,7 @@ def wiped(address: str, node_id: str) -> str:
     return f"{node_id} was wiped"
 
 
-# The code and text of the refusal, and what is odd about the caller and about who is called.
+# The code and the text of the refusal, and what is unusual about the caller and about the called side.
 REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
     "a node of another cluster": (
         "cluster",
@@ -254,7 +252,7 @@ REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("who", REFUSED)
 def test_who_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
-    """Neither side opens for a node that is not the expected one, and both know why."""
+    """If one side is not the node that the other one expects, neither side opens, and both know why."""
     code, text, caller, called = REFUSED[who]
     one: dict[str, Any] = {"address": HIGH, "called": LOW, **caller}
     two: dict[str, Any] = {"address": LOW, "called": None, **called}
@@ -264,7 +262,7 @@ def test_who_is_refused(mode: Mode, who: str, certificates: Certificates) -> Non
 
 @pytest.mark.parametrize("mode", MODES)
 def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> None:
-    """A node that speaks another version is refused, though nothing but the first two fields is known of it."""
+    """A node with another protocol version is refused, even if only the first two fields of its message can be read."""
     caller = End(HIGH, certificates.security(mode), called=LOW)
     caller.session._hello = msgspec.msgpack.encode([1, "replidict", 2, {"all": "new"}])
     if mode != "tls":
@@ -276,7 +274,7 @@ def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> N
 @pytest.mark.parametrize("ours", MODES)
 @pytest.mark.parametrize("theirs", MODES)
 def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) -> None:
-    """A node, or a client, in another mode is refused, and both sides say what to do."""
+    """A node or a client in another security mode is refused, and both sides say what to do."""
     for caller in (End(HIGH, certificates.security(ours), called=LOW), RawClient(certificates.security(ours))):
         called = End(LOW, certificates.security(theirs), called=None)
         link(caller, called)
@@ -288,8 +286,8 @@ def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) 
 
 @pytest.mark.parametrize("refusal", [None, "no member"])
 def test_wrong_secret_is_refused_and_nobody_is_asked(refusal: str | None) -> None:
-    """A peer or client with another secret is refused by both sides, whatever it claims to be, and is told nothing of
-    the members."""
+    """A peer or a client with another secret is refused, whatever it claims to be, and learns nothing about the
+    members."""
     ours, theirs = security_for(LOW, None, SECRET, False), security_for(LOW, None, SECRET + "!", False)
     for caller in (End(HIGH, theirs, called=LOW), RawClient(theirs)):
         called = End(LOW, ours, called=None, may_call=lambda address: refusal, farewell=never)
@@ -300,7 +298,7 @@ def test_wrong_secret_is_refused_and_nobody_is_asked(refusal: str | None) -> Non
 
 @pytest.mark.parametrize("own", [False, True], ids=["no proof", "the caller's own proof"])
 def test_the_called_side_must_prove_itself_too(own: bool) -> None:
-    """A caller opens neither for an answer that knows no secret, nor for its own proof sent back."""
+    """A caller accepts neither an answer without a proof, nor its own proof sent back."""
     caller = End(HIGH, security_for(LOW, None, SECRET, False), called=LOW)
     caller.take()
     caller.receive(frame(peer_messages.encode(Hello("replidict", 1, "secret", "c1", "x", LOW, bytes(32), *THIS))))
@@ -310,7 +308,7 @@ def test_the_called_side_must_prove_itself_too(own: bool) -> None:
 
 
 def test_the_handshake_must_end_in_a_sealed_ping() -> None:
-    """The called side opens for nothing but a sealed ping."""
+    """The called side opens only when it receives a sealed ping."""
     caller, called = (End(a, security_for(LOW, None, SECRET, False), called=c) for a, c in ((HIGH, LOW), (LOW, None)))
     called.receive(caller.take())
     caller.receive(called.take())
@@ -324,7 +322,7 @@ def certified(certificates: Certificates, name: str, *hosts: str, expired: bool 
 
 
 def between(who: str, bad: Security, good: Security) -> tuple[End, End]:
-    """A caller and a called end, one of which has the bad certificate."""
+    """Return a caller and a called end, one of which has the bad certificate."""
     caller, called = (bad if who == each else good for each in ("caller", "called"))
     return End(HIGH, caller, called=LOW), End(LOW, called, called=None)
 
@@ -338,7 +336,8 @@ def test_certificate_must_be_for_the_address(who: str, certificates: Certificate
 
 @pytest.mark.parametrize("who", ["caller", "called"])
 def test_certificate_whose_names_are_no_text(who: str, certificates: Certificates) -> None:
-    """A certificate of the cluster's authority with names that can't be read is refused as one for another host is."""
+    """A certificate whose names can't be decoded is refused like one for another host, even if the cluster's authority
+    has signed it."""
     authority = x509.load_pem_x509_certificate(certificates.authority.cert_pem.bytes())
     signing = serialization.load_pem_private_key(certificates.authority.private_key_pem.bytes(), None)
     names = b"\x30\x04\x82\x02\xff\xfe"  # one DNS name
@@ -362,14 +361,14 @@ def test_certificate_whose_names_are_no_text(who: str, certificates: Certificate
 
 
 def test_certificate_may_be_for_a_listed_name(certificates: Certificates) -> None:
-    """A certificate that names one of `TLS.names` is good for any member."""
+    """A certificate for one of `TLS.names` is valid for any member."""
     tls = replace(certificates.issue("listed", "replidict.example"), names=("replidict.example",))
     pair(security_for(LOW, tls, None, False))
 
 
 def test_an_intermediate_authority(certificates: Certificates) -> None:
-    """Nodes that are given the intermediate authority which signed their certificates, and no root, accept each other,
-    and nobody whose certificate is of another authority under that root."""
+    """If nodes are given only the intermediate authority that signed their certificates, they accept each other, but no
+    certificate of another authority under the same root."""
     root = trustme.CA()
     signer, other = root.create_child_ca(), root.create_child_ca()
     ca = certificates.write("signer.pem", signer.cert_pem)
@@ -392,8 +391,8 @@ def test_an_intermediate_authority(certificates: Certificates) -> None:
     ],
 )
 def test_bad_certificates(who: str, what: str, certificates: Certificates) -> None:
-    """With another authority's certificate, an expired one, or none, or without TLS 1.3, neither side opens, and one
-    says why."""
+    """With a certificate from another authority, an expired one or none, or without TLS 1.3, neither side opens, and
+    one of them says why."""
     bad = security_for(LOW, certificates.good, None, False)
     if what == "another authority":
         bad = security_for(LOW, certificates.issue("other", "127.0.0.1", by=trustme.CA()), None, False)
@@ -420,20 +419,20 @@ def test_bad_certificates(who: str, what: str, certificates: Certificates) -> No
 
 
 class RawClient(End):
-    """The end of a caller that is no member."""
+    """The client's end of the link."""
 
     def __init__(self, security: Security, node_id: str = "") -> None:
         super().__init__("", security, called=LOW, cluster="")
         self.session = WireSession(
             NodeIdentity("", node_id, ""), security, b"",
-            called=LOW, max_frame_bytes=MAX_FRAME, may_call=never, admit=never,
+            called=LOW, max_frame_bytes=MAX_FRAME, admit=never,
         )  # fmt: skip
         self.session.start()
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) -> None:
-    """In every mode a caller that is no member, and knows no cluster id, proves itself, asks and is answered."""
+    """In every mode, a client that does not know the cluster id can authenticate, send a request and get the answer."""
     client, called = RawClient(certificates.security(mode)), End(LOW, certificates.security(mode), called=None)
     link(client, called)
     assert (client.opened, called.opened, called.admitted) == (1, 1, []), (client.error, called.error)
@@ -445,8 +444,8 @@ def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) ->
 
 
 def test_clients_and_members_have_messages_of_their_own() -> None:
-    """What only clients say, said by a member, closes the connection; so does a member's message to a client, and from
-    a client it is heard at most as asking what its bytes happen to ask."""
+    """A client's request from a member closes the connection, and so does a member's message to a client. A member's
+    message from a client is understood as a request, if at all."""
     security = security_for(LOW, None, None, False)
     caller, called = pair(security)
     called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
@@ -461,7 +460,7 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
 
 
 def test_clients_need_no_name(certificates: Certificates) -> None:
-    """A client's certificate may be for any name; the node's must be for its address."""
+    """A client's certificate may be for any name, but the node's must be for its address."""
     good, of_a_person = certificates.security("tls"), certified(certificates, "person", "ann.example")
     client, called = RawClient(of_a_person), End(LOW, good, called=None)
     link(client, called)
@@ -470,7 +469,8 @@ def test_clients_need_no_name(certificates: Certificates) -> None:
 
 
 def test_half_a_client_is_refused() -> None:
-    """A caller with a node id and no address is neither a node nor a client; and no client answers calls."""
+    """A caller with a node id but no address is refused, and a client refuses its own messages if they are sent
+    back."""
     security = security_for(LOW, None, None, False)
     refused(RawClient(security, node_id="n"), End(LOW, security, called=None), "address")
     client = RawClient(security)
@@ -485,7 +485,7 @@ def test_half_a_client_is_refused() -> None:
 @given(data=st.lists(st.binary(max_size=200) | st.binary(max_size=60).map(frame), max_size=8))
 @slow
 def test_random_bytes_before_the_handshake(mode: Mode, certificates: Certificates, data: list[bytes]) -> None:
-    """Random bytes to a fresh session never raise anything but WireError, open nothing, and ask nothing."""
+    """Random bytes to a new session raise nothing but `WireError`, don't open it, and cause no callback."""
     for address, called in ((HIGH, LOW), (LOW, None)):
         end = End(address, certificates.security(mode), called=called)
         for chunk in data:
@@ -511,7 +511,7 @@ BROKEN = {
 
 @pytest.mark.parametrize("body", BROKEN.values(), ids=BROKEN)
 def test_bodies_that_are_no_message(body: bytes) -> None:
-    """Even from a proven peer, a body that is no message closes the connection, as WireError and nothing else."""
+    """A malformed message closes the connection with a `WireError`, even if it comes from an authenticated peer."""
     security = security_for(LOW, None, None, False)
     _, called = pair(security)
     called.receive(frame(body))
@@ -522,7 +522,7 @@ def test_bodies_that_are_no_message(body: bytes) -> None:
 
 
 def run_mutated(security: Security, mutate: Callable[[int, bytes], bytes]) -> tuple[End, End]:
-    """A whole session, handshake and messages, with `mutate(direction, bytes)` between the two ends."""
+    """Run a whole session, and pass all bytes between the two ends through `mutate(direction, bytes)`."""
     caller, called = End(HIGH, security, called=LOW), End(LOW, security, called=None)
     for _ in range(6):
         called.receive(mutate(0, caller.take()))
@@ -539,7 +539,8 @@ def run_mutated(security: Security, mutate: Callable[[int, bytes], bytes]) -> tu
 @given(seed=st.integers(0, 2**32))
 @settings(slow, max_examples=150)
 def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> None:
-    """Bytes changed, lost or added: nothing raises, and an authenticated end hears a prefix of what was said."""
+    """If bytes are changed, lost or added, nothing but `WireError` is raised, and what an authenticated end receives is
+    a prefix of what was sent."""
     rng = random.Random(seed)
     where, direction = rng.choice((rng.randrange(200), rng.randrange(2000), rng.randrange(80_000))), rng.randrange(2)
     passed = [0, 0]
@@ -563,7 +564,7 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
 
 @pytest.mark.parametrize("mode", ["secret", "tls"])
 def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certificates) -> None:
-    """The recorded bytes of either side open nothing at another time, though they were good once."""
+    """The recorded bytes of either side can't open another session."""
     security = certificates.security(mode)
     caller, called = pair(security)
     called.receive(caller.say(SAID[0]))
@@ -576,7 +577,8 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
 
 @pytest.mark.parametrize("what", ["repeated", "left out", "swapped", "turned back", "untagged"])
 def test_frames_in_secret_mode(what: str) -> None:
-    """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not heard."""
+    """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not
+    delivered."""
     caller, called = pair(security_for(LOW, None, SECRET, False))
     first, second = caller.say(SAID[0]), caller.say(SAID[1])
     called.receive(first)
@@ -584,7 +586,7 @@ def test_frames_in_secret_mode(what: str) -> None:
         "repeated": first,
         "left out": caller.say(SAID[2]),
         "swapped": caller.say(SAID[2]) + second,
-        "turned back": [called.say(SAID[1]) for _ in range(3)][2],  # the third one, as that is the place it takes
+        "turned back": [called.say(SAID[1]) for _ in range(3)][2],  # the third one, because its number would be right
         "untagged": frame(peer_messages.encode(SAID[1])),
     }
     called.receive(bad[what])
@@ -592,14 +594,14 @@ def test_frames_in_secret_mode(what: str) -> None:
 
 
 def test_close_is_heard_as_such() -> None:
-    """A peer that closes on purpose is told apart from one that is lost."""
+    """A connection that the peer closes on purpose is distinguished from a lost one."""
     caller, called = pair(security_for(LOW, None, SECRET, False))
     called.receive(caller.session.seal(frame(CLOSE, TAG_BYTES)))
     assert called.error is not None and (called.error.code, called.error.by_peer) == ("closed", True)
 
 
 def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
-    """What a peer gives as its reason can't break out of its line, nor fill the log."""
+    """The reason that a peer gives is short enough for the log, and has no line breaks or other control characters."""
     caller = End(HIGH, security_for(LOW, None, None, False), called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x\n", "\x1b[2Jowned\r\n" + "y" * 200))))
     assert caller.error is not None and caller.error.text.startswith("?[2Jowned??") and caller.error.code == "refused"

@@ -1,5 +1,6 @@
-"""A plug-in for pytest with which the tests of tooz run where the drivers of others can't be imported: the tests only
-name them, to ask whether it is one of them that is tested.
+"""A pytest plugin that lets the tests of tooz run even if its other drivers can't be imported.
+
+The tests use these drivers only to check whether one of them is being tested.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tests as a user of replidict writes them, of a small program that keeps orders in a `ReplicatedDict`.
+"""Tests as a user of replidict might write them, for a small program that keeps orders in a `ReplicatedDict`.
 
-`test_testing.py` copies this file to an empty directory and runs it there, as a user would. Nothing but replidict and
-pytest is imported.
+`test_testing.py` copies this file to an empty directory and runs it there, as a user would. It imports nothing from the
+other tests.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Dict = ReplicatedDict[str, Any]
 
 
 def place(d: Dict, order: str) -> bool:
-    """Place an order once, however often this is called. Returns whether it was new."""
+    """Place an order once, even if this is called again. Returns whether the order was new."""
     try:
         return d.add(f"order/{order}", "placed")
     except OutcomeUnknown:
@@ -31,12 +31,12 @@ def place(d: Dict, order: str) -> bool:
 
 
 def remember(d: Dict, user: str) -> None:
-    """Remember who is logged in, for half an hour."""
+    """Keep a user logged in for half an hour."""
     d.set(f"session/{user}", True, ttl=1800)
 
 
 def ship(d: Dict, order: str, fence: Any) -> None:
-    """Ship an order, while the lock of the shipping department is held."""
+    """Mark an order as shipped, if the lock of the shipping department is still held."""
     d.set(f"order/{order}", "shipped", fence=fence)
 
 
@@ -45,7 +45,7 @@ def ship(d: Dict, order: str, fence: Any) -> None:
 
 @pytest.fixture(autouse=True)
 def nothing_left() -> Iterator[None]:
-    """No thread and no descriptor stays behind."""
+    """Check that no thread and no file descriptor is left behind."""
     threads, descriptors = set(threading.enumerate()), os.listdir("/dev/fd")
     yield
     assert set(threading.enumerate()) <= threads

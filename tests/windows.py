@@ -1,6 +1,6 @@
 """Runs some of the tests with Python for Windows, under Wine: `make windows`, or `python -m tests.windows [TEST ...]`.
 
-It needs `micromamba`, which fetches Python, and Wine, which it installs itself if it runs as root and there is
+This needs `micromamba`, which downloads Python, and Wine, which is installed automatically for root if there is
 `apt-get`.
 """
 
@@ -17,10 +17,10 @@ from tests.serving import ROOT
 BIN = Path(sys.executable).parent
 FOLDER = ROOT / ".venv" / "windows"
 PYTHON = FOLDER / "python"
-VERSION = "3.11"  # later ones ask Wine for what Debian's lacks, to find out on which system they run
+VERSION = "3.11"  # later versions identify the system in a way that Debian's Wine lacks
 
 TOOLS = ["pytest", "hypothesis", "trustme", "httpx2", "cryptography<43"]
-"""What the tests need. Later releases of the last one don't run under Debian's Wine."""
+"""What the tests need. Later releases of cryptography don't run under Debian's Wine."""
 
 SUITE = [
     "tests/test_operating_system.py",
@@ -35,7 +35,7 @@ SUITE = [
 ]
 
 LEFT_OUT = "not everybody_has_a_turn and not takes_no_memory"
-"""Wine takes minutes for the first, and the second asks Linux how much memory it has used."""
+"""The first takes minutes under Wine, and the second one asks Linux how much memory it has used."""
 
 
 def main(tests: list[str]) -> int:
@@ -58,7 +58,7 @@ def main(tests: list[str]) -> int:
         cwd=ROOT,
         env=os.environ | settings,
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,  # under Wine, Python can't write to a file that it was given as its output
+        stdout=subprocess.PIPE,  # under Wine, Python can't write its output to a file
         stderr=subprocess.STDOUT,
     ) as python:
         assert python.stdout is not None
@@ -79,7 +79,7 @@ def install() -> None:
 
 
 def run(*command: str | Path) -> None:
-    """Run a command, which has to succeed."""
+    """Run a command. Raises an error if it fails."""
     subprocess.run(command, check=True)
 
 

@@ -1,6 +1,6 @@
-"""Transports over real sockets on loopback, without engines, and strangers that call them.
+"""Transports over real sockets on loopback, without engines, and strangers that connect to them.
 
-Time is a counter that moves a millisecond per round of the loop, so seconds of timeouts take no seconds to test.
+The clock advances by a millisecond in each round of the loop, so timeouts of seconds don't take seconds to test.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ def free_port() -> int:
 
 
 def addresses(count: int, host: str = "127.0.0.1") -> list[str]:
-    """In ascending order: each calls those before it."""
+    """Return free addresses in ascending order. Each node connects to those before it."""
     return sorted(f"{host}:{each.rpartition(':')[2]}" for each in free_addresses(count))
 
 
 class Net:
-    """A clock, the nodes on it, and the loop that drives both."""
+    """A clock, the nodes that use it, and the loop that drives them."""
 
     def __init__(self, certificates: Certificates) -> None:
         self.certificates = certificates
         self.now = 1000.0
-        self.hosts: list[Host] = []  # those that run
+        self.hosts: list[Host] = []  # the running ones
         self.made: list[Host] = []
 
     def host(self, address: str, peers: list[str], security: Security, **how: Any) -> Host:
@@ -67,7 +67,7 @@ class Net:
             host.wire.tick(self.now)
 
     def run(self, until: Callable[[], object], seconds: float = 20.0) -> float:
-        """Drive until something holds; the seconds that took, on the clock."""
+        """Run the loop until a condition holds. Returns how long that took by the clock, in seconds."""
         start = self.now
         while not until():
             assert self.now - start < seconds, [(host.address, host.events) for host in self.hosts]
@@ -85,7 +85,7 @@ class Net:
 
 
 class Host:
-    """A transport with its poller, and what its engine would see."""
+    """A transport with its poller. It records what the engine would be told."""
 
     def __init__(
         self,
@@ -102,10 +102,10 @@ class Host:
         self.address, self.poller = address, poller()
         self.events: list[Event] = []
         self.heard: list[tuple[str, Message]] = []
-        self.members: list[MembersAre] = []  # from callers that are none
-        self.denied: list[str] = []  # who knows another node here
-        self.closed: list[tuple[str, bool]] = []  # who closed a connection, and whether it may hold a lease
-        self.refused: list[str] = []  # where a probe found nobody
+        self.members: list[MembersAre] = []  # from callers that are not members
+        self.denied: list[str] = []  # nodes that say that another one was at this address
+        self.closed: list[tuple[str, bool]] = []  # peers that closed a connection, and whether they may hold a lease
+        self.refused: list[str] = []  # addresses where a probe found nobody
         self.on_connected: Callable[[Node], object] = lambda node: None
         self.on_message: Callable[[Node, Message], None] = lambda node, message: None
         self.identity_refusal, self.members_are = admit, farewell
@@ -146,7 +146,7 @@ class Host:
 
 @contextmanager
 def a_net(certificates: Certificates, caplog: pytest.LogCaptureFixture) -> Iterator[Net]:
-    """Checks at the end that closing a transport twice does no harm, and that no error was logged."""
+    """Yield a `Net`. At the end, check that a transport can be closed twice, and that no error was logged."""
     net = Net(certificates)
     yield net
     for host in net.made:
@@ -169,7 +169,7 @@ def live(host: Host, address: str) -> sockets.SocketConnection:
 
 
 def serves(net: Net, hosts: list[Host]) -> None:
-    """Every one of them hears every other one, and no connection is lost meanwhile."""
+    """Check that all of these nodes receive messages from each other, and that no connection is lost meanwhile."""
     everyone = {host.address for host in hosts}
     net.run(lambda: all(host.up | {host.address} >= everyone for host in hosts), seconds=1.0)
     events = [list(host.events) for host in hosts]
@@ -183,7 +183,7 @@ def serves(net: Net, hosts: list[Host]) -> None:
 
 
 class Stranger:
-    """Raw sockets that call a node."""
+    """Raw sockets that connect to a node."""
 
     def __init__(self, target: Host) -> None:
         host, port = target.address.rsplit(":", 1)
@@ -194,7 +194,7 @@ class Stranger:
         sock = socket.socket()
         if source:
             sock.bind((source, 0))
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # the system's clock runs slowly here
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # little real time passes in these tests
         self.sockets.append(sock)
         sock.setblocking(False)
         sock.connect_ex(self._there)
@@ -211,7 +211,7 @@ class Stranger:
 
 
 def closed(sock: socket.socket) -> bool:
-    """Has the other side closed it? (What it said before is read.)"""
+    """Whether the other side has closed the connection. Discards what was sent before."""
     try:
         while sock.recv(65536):
             pass
@@ -223,7 +223,7 @@ def closed(sock: socket.socket) -> bool:
 
 
 def handshake_of(net: Net, target: Host, address: str, mode: Mode) -> bytes:
-    """The first bytes of a caller."""
+    """Return the first bytes that a caller sends."""
     session = session_for(net, target, address, mode)
     session.start()
     return b"".join(bytes(session.encrypt(out)) for out in session.take_output()) + bytes(session.encrypt(b""))
@@ -238,13 +238,12 @@ def session_for(net: Net, target: Host, address: str, mode: Mode) -> WireSession
     security = net.certificates.security(mode)
     return WireSession(
         NodeIdentity("c1", "raw", address) if address else NodeIdentity("", "", ""), security, key_of(security),
-        called=target.address,
-        max_frame_bytes=MAX_FRAME, may_call=lambda address: None, admit=lambda address, node_id: None,
+        called=target.address, max_frame_bytes=MAX_FRAME,
     )  # fmt: skip
 
 
 class RawPeer:
-    """A proven peer, driven by hand: it records what it says, and reads only if asked to."""
+    """An authenticated peer that the test controls. It records what it sends, and reads only during the handshake."""
 
     def __init__(self, net: Net, stranger: Stranger, target: Host, address: str, mode: Mode) -> None:
         self.session = session_for(net, target, address, mode)
@@ -281,7 +280,7 @@ class RawPeer:
 
 
 def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:
-    """Two nodes that expect a third, which is greater than both and so calls them."""
+    """Return two nodes, and the address of a third one, which they expect to connect because it is the greatest."""
     *peers, raw = addresses(3)
     hosts = [net.host(p, [*peers, raw], net.certificates.security(mode)) for p in peers]
     net.run(lambda: all(host.up for host in hosts))
@@ -289,7 +288,7 @@ def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:
 
 
 def held_back(host: Host) -> Callable[[], None]:
-    """Keep a node from calling; what is returned lets it call again."""
+    """Keep a node from connecting to others. Returns a function that lets it connect again."""
     dialing = host.wire._dialing
     real = dialing.call
     dialing.call = lambda peer, now: True  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""Certificates and securities for the tests of the wire."""
+"""Certificates and security settings for tests of the transport."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECRET = "a secret that only this cluster knows"
 
 
 class Certificates:
-    """One authority, and the certificates it gave out, as files."""
+    """A certificate authority, and the certificates that it has issued, as files."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -27,7 +27,7 @@ class Certificates:
     def issue(
         self, name: str, *hosts: str, expired: bool = False, days: int | None = None, by: trustme.CA | None = None
     ) -> TLS:
-        """A certificate for these hosts, which ends in so many days."""
+        """Issue a certificate for these hosts, which expires in this many days."""
         when = datetime.datetime.now(datetime.UTC)
         day = datetime.timedelta(days=1)
         issued = (by or self.authority).issue_cert(
@@ -40,7 +40,8 @@ class Certificates:
 
     @lru_cache  # noqa: B019
     def security(self, mode: Mode, address: str = "127.0.0.1:7000") -> Security:
-        """What the nodes of a test use in this mode; all names stand for loopback, so plain is fine too."""
+        """Return what the nodes of a test use in this mode. All their names stand for loopback, so "plain" is allowed,
+        too."""
         if mode == "tls":
             return security_for(address, self.good, None, False)
         return security_for(address, None, SECRET if mode == "secret" else None, mode == "plain")
@@ -52,7 +53,7 @@ class Certificates:
 
 
 def given(mode: Mode, certificates: Certificates) -> dict[str, Any]:
-    """What a program gives a dict in this mode."""
+    """Return the arguments for `ReplicatedDict` in this mode."""
     everything: dict[Mode, dict[str, Any]] = {
         "plain": {},
         "secret": {"secret": SECRET},

@@ -1,8 +1,8 @@
-"""The application of a server with several workers, as tests run it: WSGI or ASGI, with a dict that the workers share.
+"""The application that tests run on servers with several workers: WSGI or ASGI, with a dict that the workers share.
 
     SHARED_DICT='{"path": ..., "address": ..., "peers": [...], "options": {...}}' gunicorn tests.worker_application:app
 
-Each request is answered with JSON: who has served it, what it gave, and what was wrong with what this process saw.
+Each answer is JSON: the process that served the request, the result, and what this process has found wrong.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ d = ReplicatedDict[str, Any](
 
 
 class Seen:
-    """What one process has read of numbers that only grow."""
+    """Checks that numbers which only grow never decrease in this process."""
 
     def __init__(self) -> None:
         self._most: defaultdict[str, int] = defaultdict(int)
         self.wrong: list[str] = []
         self.told = 0
         self.lost = 0
-        """Times that the watcher was too slow, or met a copy that was sent anew."""
+        """How often the watcher was too slow, or the copy of this process was sent the state again."""
         threading.Thread(target=self._watch, daemon=True).start()
 
     def read(self, key: str, written: int = 0) -> int:
-        """Look a number up, after this process wrote it."""
+        """Read a number. `written` is the value that this process has just written, if any."""
         before = max(self._most[key], written)
         found = int(d.get(key, 0))
         if found < before:
@@ -45,7 +45,7 @@ class Seen:
         return found
 
     def _watch(self) -> None:
-        """Each count is told, once and in order."""
+        """Check that each count is reported once and in order."""
         while True:
             last = None
             try:
@@ -58,14 +58,14 @@ class Seen:
             except HistoryLost:
                 self.lost += 1
             except ReplidictError:
-                return  # it is closed
+                return  # the dict is closed
 
 
 _seen: dict[int, Seen] = {}
 
 
 def seen() -> Seen:
-    """That of this process, which begins with its first request."""
+    """Return the checks of this process, which begin with its first request."""
     return _seen.get(os.getpid()) or _seen.setdefault(os.getpid(), Seen())
 
 
@@ -78,14 +78,14 @@ def add(key: str, value: str) -> bool:
 
 
 def count(key: str) -> int:
-    """Count one more."""
+    """Increment a number."""
     total = int(d.increment(key))
     seen().read(key, total)
     return total
 
 
 def locked(key: str) -> int | None:
-    """Count one more, by reading and writing under a lock; None: another one has it."""
+    """Increment a number by reading and writing it under a lock. Returns None if the lock is taken."""
     lock = d.lock("x", ttl=2.0)
     if not lock.acquire(timeout=0.5):
         return None
@@ -99,7 +99,7 @@ def locked(key: str) -> int | None:
 
 
 def held() -> int:
-    """How many locks are held, and leases open."""
+    """Return the number of locks that are held and leases that are open."""
     d.barrier()
     return len(d.locks()) + d.status().leases
 
@@ -108,7 +108,7 @@ WORK: dict[str, Callable[..., object]] = {"/add": add, "/count": count, "/locked
 
 
 def said(path: str, query: str) -> bytes:
-    """Do what the path says, and tell what came of it."""
+    """Do what the path says, and return the result as JSON."""
     mine = seen()
     found: dict[str, object] = {"pid": os.getpid(), "told": mine.told, "lost": mine.lost}
     try:

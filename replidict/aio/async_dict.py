@@ -15,29 +15,30 @@ from collections.abc import (
     KeysView,
     Reversible,
 )
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
-from replidict.aio.calls import Calls, in_thread
+from replidict.aio.calls import AsyncInternals, Calls, in_thread
 from replidict.aio.coordination import AsyncCoordination, make_waits
 from replidict.aio.queues import AsyncQueues
 from replidict.aio.watch import Watch
-from replidict.api.coordination import GrantedLease, fence_of, modifiers_of, with_options
-from replidict.api.internals import Internals, K, Unpicklable, V, public
+from replidict.api.coordination import WriteOptions, checked, fence_of, with_options
+from replidict.api.internals import K, Unpicklable, V, public
 from replidict.api.locks import Held
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
-from replidict.api.transaction import Transaction, committing, conflict
-from replidict.api.views import Values, Versioned
+from replidict.api.transaction import Commit, Transaction, committing, conflict
+from replidict.api.views import ReadOptions, Values, Versioned
 from replidict.api.watch import ANY
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict
 from replidict.node.arguments import check_runs, seconds_of, warn_of_options, warn_of_pattern
 from replidict.node.backups import Backup
+from replidict.node.calls import Returned
 from replidict.status import Member, Status
 
 if TYPE_CHECKING:
-    from _typeshed import SupportsKeysAndGetItem
+    from replidict.api.writing import Pairs
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
@@ -50,92 +51,39 @@ D = TypeVar("D")
 _ABSENT: Any = object()
 
 
-class AsyncWriting(Internals[K, V]):
+class AsyncWriting(AsyncInternals[K, V]):
     """The methods of `AsyncDict` that write. Arguments, results and errors are the same as in `ReplicatedDict`."""
 
-    _calls: Calls
-
-    @with_options
-    async def set(
-        self,
-        key: K,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> int:
+    @with_options(WriteOptions)
+    async def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
         """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
-        operation, size = self._operations.put(key, value, modifiers_of(self, ttl, lease, fence, unknown))
-        return await self._calls.write(operation, size, self._seconds(timeout))  # type: ignore[return-value]
+        modifiers, seconds = checked(self, options)
+        operation, size = self._operations.put(key, value, modifiers)
+        return await self._calls.write(operation, size, seconds)  # type: ignore[return-value]
 
-    @with_options
-    async def add(
-        self,
-        key: K,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    async def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the key is absent. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(
-            self._operations.add(key, value, modifiers_of(self, ttl, lease, fence, unknown), self._seconds(timeout))
-        )
+        return await self._calls.make(self._operations.add(key, value, *checked(self, options)))
 
-    @with_options
-    async def compare_and_set(
-        self,
-        key: K,
-        expected: V,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    async def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the current value equals `expected`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(
-            self._operations.compare_and_set(
-                key, expected, value, modifiers_of(self, ttl, lease, fence, unknown), self._seconds(timeout)
-            )
-        )
+        return await self._calls.make(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
 
-    @with_options
-    async def replace(
-        self,
-        key: K,
-        value: V,
-        *,
-        revision: int,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    async def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the current value was written at `revision`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(
-            self._operations.replace(
-                key, value, revision, modifiers_of(self, ttl, lease, fence, unknown), self._seconds(timeout)
-            )
-        )
+        return await self._calls.make(self._operations.replace(key, value, revision, *checked(self, options)))
 
     async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
         """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
@@ -206,13 +154,9 @@ class AsyncWriting(Internals[K, V]):
         await self._calls.make(self._operations.clear(self._seconds(timeout)))
 
     @overload
-    async def update(self, other: SupportsKeysAndGetItem[K, V], /) -> None: ...
+    async def update(self, other: Pairs[K, V], /) -> None: ...
     @overload
-    async def update(self: AsyncWriting[str, V], other: SupportsKeysAndGetItem[str, V], /, **values: V) -> None: ...
-    @overload
-    async def update(self, other: Iterable[tuple[K, V]], /) -> None: ...
-    @overload
-    async def update(self: AsyncWriting[str, V], other: Iterable[tuple[str, V]], /, **values: V) -> None: ...
+    async def update(self: AsyncWriting[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
     @overload
     async def update(self: AsyncWriting[str, V], **values: V) -> None: ...
     async def update(  # type: ignore[misc]  # mypy assumes that `values` may contain `other`
@@ -226,23 +170,13 @@ class AsyncWriting(Internals[K, V]):
         warn_of_options(values)
         await self._calls.make(self._operations.update(other, values, self._timeout))
 
-    @with_options
-    async def set_many(
-        self,
-        pairs: SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]],
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> int:
+    @with_options(WriteOptions)
+    async def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
         """Store many values as one command, with the options of `set`. Returns the revision of this write.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
         """
-        modifiers = modifiers_of(self, ttl, lease, fence, unknown)
-        return await self._calls.make(self._operations.set_many(pairs, modifiers, self._seconds(timeout)))
+        return await self._calls.make(self._operations.set_many(pairs, *checked(self, options)))
 
     async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
         """Remove many keys as one command. Returns how many were present.
@@ -255,9 +189,6 @@ class AsyncWriting(Internals[K, V]):
 # -- async dict -------------------------------------------------------------------------------------------------------
 #
 # `AsyncDict`: the coroutine interface of a `ReplicatedDict`.
-
-
-Returned = TypeVar("Returned")
 
 
 @public
@@ -285,7 +216,6 @@ class AsyncDict(
     def __init__(self, d: ReplicatedDict[K, V]) -> None:
         """Use `d.aio` instead, which always returns the same object."""
         self.sync = d
-        """The underlying `ReplicatedDict`, whose methods block the calling thread."""
         self._host, self._codec, self._decode, self._options = d._host, d._codec, d._decode, d._options
         self._operations, self._timeout, self._prefix = d._operations, d._timeout, d._prefix
         self._calls = Calls(d)
@@ -351,19 +281,9 @@ class AsyncDict(
     # -- reads that may wait ------------------------------------------------------------------------------------------
 
     @overload
-    async def get(
-        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
-    ) -> V | None: ...
+    async def get(self, key: K, /, **options: Unpack[ReadOptions]) -> V | None: ...
     @overload
-    async def get(
-        self,
-        key: K,
-        default: V | D,
-        *,
-        linearizable: bool = ...,
-        max_staleness: float | None = ...,
-        timeout: float | None = ...,
-    ) -> V | D: ...
+    async def get(self, key: K, default: V | D, **options: Unpack[ReadOptions]) -> V | D: ...
     async def get(
         self,
         key: K,
@@ -404,7 +324,7 @@ class AsyncDict(
 
         Raises `ReadTimeout` if that takes longer than `timeout` seconds.
         """
-        await self._calls.make_current(self._seconds(timeout))
+        await self._calls.make_current(self._seconds(timeout), applied=True)
 
     async def wait_ready(self, timeout: float | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date. Returns False after a timeout."""
@@ -445,7 +365,7 @@ class AsyncDict(
             snapshot [('settings/theme', 'dark')]
         """
         warn_of_pattern(self._host.node.machine, key, prefix)
-        return Watch(self, self._calls.bell(), key, prefix, after, snapshot, resync)
+        return Watch(self, key, prefix, after, snapshot, resync)
 
     # -- transactions -------------------------------------------------------------------------------------------------
 
@@ -589,6 +509,21 @@ class AsyncDict(
         return f"<aio of {self.sync!r}>"
 
 
+async def catch_up(
+    a: AsyncDict[Any, Any], linearizable: bool = False, max_staleness: float | None = None, timeout: float | None = None
+) -> None:
+    """Wait until this node's copy is as recent as `get` with these arguments demands, without reading a value."""
+    await a._catch_up(linearizable, max_staleness, timeout)
+
+
+async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], seconds: float) -> int:
+    """Apply the checks and writes that `fill` adds to a `Commit`. Returns their revision. Unlike a `Transaction`, this
+    does not read this node's copy."""
+    command = Commit(await a._calls.copied(seconds), a._codec, a._options, a._prefix)
+    fill(command)
+    return await a._calls.make(command.steps(seconds))
+
+
 # -- opening ----------------------------------------------------------------------------------------------------------
 #
 # `open` and `attach`: open a dict without blocking the event loop.
@@ -606,8 +541,7 @@ def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Ret
 
 
 @_with_arguments_of(ReplicatedDict)
-@asynccontextmanager
-async def open(*args: Any, **arguments: Any) -> AsyncIterator[AsyncDict[Any, Any]]:
+def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
     """Open a dict for coroutines: `async with replidict.aio.open(path, ...) as a`.
 
     Neither opening nor closing blocks the event loop. If opening is cancelled, the dict is closed before
@@ -632,13 +566,11 @@ async def open(*args: Any, **arguments: Any) -> AsyncIterator[AsyncDict[Any, Any
         1
         hello
     """
-    async with _opened(lambda: ReplicatedDict(*args, **arguments)) as a:
-        yield a
+    return _opened(lambda: ReplicatedDict(*args, **arguments))
 
 
 @_with_arguments_of(ReplicatedDict.attach)
-@asynccontextmanager
-async def attach(*args: Any, **arguments: Any) -> AsyncIterator[AsyncDict[Any, Any]]:
+def attach(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
     """Open a dict whose node runs in another process on this machine.
 
     This works like `open`, but takes the arguments of `ReplicatedDict.attach`.
@@ -660,8 +592,7 @@ async def attach(*args: Any, **arguments: Any) -> AsyncIterator[AsyncDict[Any, A
         1
         hello
     """
-    async with _opened(lambda: ReplicatedDict.attach(*args, **arguments)) as a:
-        yield a
+    return _opened(lambda: ReplicatedDict.attach(*args, **arguments))
 
 
 @asynccontextmanager

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import weakref
 from asyncio import AbstractEventLoop, CancelledError
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from typing import Any, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
-from replidict.api.internals import Internals
+from replidict.api.internals import Internals, K, V
 from replidict.api.locks import Held, check_given_back, send_release
+from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import NotCommitted, ReplidictError, raise_copy
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.node.attached_copy import AttachedCopy
-from replidict.node.calls import Steps, given_up, is_current, is_recent, not_current
+from replidict.node.calls import Returned, Steps, given_up, is_current, is_recent, not_current, submit_read
 from replidict.node.local_node import LocalNode, StepEnd
 from replidict.node.proposals import Write, result_of
-from replidict.node.reads import Read
 from replidict.threads import OWN_THREADS, clock
 
 # -- loop wakeups -----------------------------------------------------------------------------------------------------
@@ -164,20 +166,12 @@ def _wake(waiting: asyncio.Future[None]) -> None:
 # 3. A call that runs in a thread waits until that thread has finished, even if the call is cancelled.
 
 
-Returned = TypeVar("Returned")
-
-
 class Calls:
     """Submits requests to one dict's node for coroutines, which may run in different event loops."""
 
     def __init__(self, d: Internals[Any, Any]) -> None:
         self.dict, self._host, self.timeout = d, d._host, d._timeout
         self._inboxes: WeakKeyDictionary[AbstractEventLoop, Inbox] = WeakKeyDictionary()
-
-    @property
-    def node(self) -> LocalNode:
-        """The node. In an attached process, the first access blocks until the copy is loaded."""
-        return self._host.node
 
     @property
     def failure(self) -> ReplidictError | None:
@@ -246,15 +240,14 @@ class Calls:
             # otherwise the answer has just arrived
         return result_of(write)
 
-    async def make_current(self, seconds: float) -> None:
+    async def make_current(self, seconds: float, applied: bool = False) -> None:
         """Wait until this node's copy includes every write that was acknowledged before the call. Raises `ReadTimeout`
-        if that takes longer than `seconds`."""
+        if that takes longer than `seconds`. `applied` has the same meaning as for `Read`."""
         node = await self.copied(seconds)
         if is_current(node):
             return
         bell = self.bell()
-        read = Read(bell.ring)
-        node.reads.submit(read)
+        read = submit_read(node, bell.ring, seconds, applied)
         try:
             if not await bell.wait(seconds):
                 raise not_current(node, seconds)
@@ -318,8 +311,48 @@ async def ended(future: asyncio.Future[Any], seconds: float | None = None) -> No
         if left is not None and left <= 0:
             break
         try:
-            await asyncio.wait([future], timeout=left)
+            with nullcontext() if cancelled is None else _shielded():
+                await asyncio.wait([future], timeout=left)
         except CancelledError as error:
             cancelled = error
     if cancelled is not None:
         raise cancelled
+
+
+def _shielded() -> AbstractContextManager[object]:
+    """Return a context in which anyio does not cancel the task. Otherwise, anyio would cancel it in every iteration of
+    the event loop, which would keep a CPU busy."""
+    anyio: Any = sys.modules.get("anyio")
+    return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+
+
+# -- awaitables -------------------------------------------------------------------------------------------------------
+
+
+Taken = TypeVar("Taken", bound=AbstractAsyncContextManager[Any])
+
+
+class Taking(Generic[Taken]):
+    """A request for a lease or a job. Both `await` and `async with` send the request and return the lease or job. At
+    the end of the block, `async with` also revokes the lease or finishes the job."""
+
+    def __init__(self, take: Callable[[], Coroutine[Any, Any, Taken]]) -> None:
+        self._take = take
+
+    def __await__(self) -> Generator[Any, Any, Taken]:
+        return self._take().__await__()
+
+    async def __aenter__(self) -> Taken:
+        self._taken = await self
+        return self._taken
+
+    async def __aexit__(self, *exception: Any) -> None:
+        await self._taken.__aexit__(*exception)
+
+
+class AsyncInternals(Internals[K, V]):
+    """The attributes that the methods of an `AsyncDict` share."""
+
+    sync: ReplicatedDict[K, V]
+    """The underlying `ReplicatedDict`, whose methods block the calling thread."""
+    _calls: Calls

@@ -8,37 +8,34 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from inspect import isawaitable
 from math import inf
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
-from replidict.aio.calls import Bell, Calls, ended
-from replidict.api.coordination import GrantedLease, next_pause, not_granted
-from replidict.api.internals import Internals, K, Unpicklable, V
+from typing_extensions import override
+
+from replidict.aio.calls import AsyncInternals, Bell, Calls, Taking, ended
+from replidict.api.coordination import GrantedLease, lease_steps, next_pause
+from replidict.api.internals import K, Unpicklable, V
 from replidict.api.locks import (
     Held,
-    HeldPermits,
+    OpenLock,
     acquire_steps,
     is_held,
-    is_taken,
     not_held,
     not_obtained,
     waiting_for,
     wanted_lock,
     wanted_permit,
 )
-from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ClosedError, LockLost, ReplidictError, brief, raise_copy
 from replidict.node.arguments import check_runs, check_takes, ttl_of
+from replidict.node.calls import Returned
 from replidict.node.coordination import HeldLease, Wanted
 from replidict.node.local_node import LocalNode
-from replidict.node.proposals import result_of
 from replidict.status import LockInfo
 
 # -- lock -------------------------------------------------------------------------------------------------------------
 #
 # `Lock`: locks and semaphores with coroutine methods.
-
-
-Returned = TypeVar("Returned")
 
 
 async def obtain(
@@ -61,7 +58,7 @@ async def make_waits(waits: Generator[float | None, bool, Returned], bell: Bell)
         waits.close()  # withdraws the request if the task was cancelled
 
 
-class Lock(Unpicklable):
+class Lock(OpenLock):
     """A lock or a semaphore for the whole cluster. It has the methods of `asyncio.Lock`, but `release` must be awaited.
 
     `async with lock as held:` raises `LockTimeout` if the lock can't be acquired within the dict's timeout. If the lock
@@ -75,25 +72,12 @@ class Lock(Unpicklable):
         >>> await lock.release()
     """
 
-    _instead = "open the directory there with share=True, and make one of the same name"
+    _dict: AsyncInternals[Any, Any]
 
-    def __init__(self, calls: Calls, wanted: Wanted) -> None:
-        self._calls, self._wanted = calls, wanted
-        self._permits = HeldPermits()
-
-    @property
-    def name(self) -> str:
-        """The name of the lock in the cluster."""
-        return self._wanted.name
-
-    @property
-    def held(self) -> Held | None:
-        """The lock or permit that this task acquired most recently and has not released yet.
-
-        If this task holds none, `held` is the one that another task acquired most recently, or None if this object
-        holds no lock or permit at all.
-        """
-        return self._permits.last(_task())
+    @staticmethod
+    @override
+    def _owner() -> int:
+        return id(asyncio.current_task())
 
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
         """Acquire the lock, waiting for at most `timeout` seconds (-1: no limit).
@@ -112,12 +96,12 @@ class Lock(Unpicklable):
                 of permits.
             ClosedError, StorageError: The node has stopped.
         """
-        wait, seconds = waiting_for(blocking, timeout, self._calls.timeout)
-        calls = self._calls
+        wait, seconds = waiting_for(blocking, timeout, self._timeout)
+        calls = self._dict._calls
         held = await obtain(await calls.copied(), calls.dict, calls.bell(), self._wanted, seconds, wait=wait)
         if held is None:
             return False
-        self._permits.add(_task(), held)
+        self._permits.add(self._owner(), held)
         return True
 
     async def release(self) -> None:
@@ -130,21 +114,14 @@ class Lock(Unpicklable):
             RuntimeError: This object does not hold the lock.
             LockLost: The lock was lost before this call. It can be acquired again.
         """
-        permits = self._permits.take(_task())
+        permits = self._permits.take(self._owner())
         if not permits:
             raise not_held(self.name, self._permits)
-        await self._calls.give_back(permits[0])
-
-    def locked(self) -> bool:
-        """Return whether the lock is held, according to this node's copy.
-
-        A semaphore counts as held if all its permits are taken."""
-        return is_taken(self._calls.node, self._wanted)
+        await self._dict._calls.give_back(permits[0])
 
     async def __aenter__(self) -> Held:
-        seconds = self._calls.timeout
-        if not await self.acquire(timeout=seconds):
-            raise not_obtained(self._calls.node, self.name, seconds)
+        if not await self.acquire(timeout=self._timeout):
+            raise not_obtained(self._dict._host.node, self.name, self._timeout)
         held = self.held
         assert held is not None
         return held
@@ -161,10 +138,6 @@ class Lock(Unpicklable):
             "locked" if self._permits else "unlocked"
         )  # fmt: skip
         return f"<replidict.aio.Lock object {self.name!r}, {held} here, at {id(self):#x}>"
-
-
-def _task() -> int:
-    return id(asyncio.current_task())
 
 
 # -- lease ------------------------------------------------------------------------------------------------------------
@@ -202,44 +175,6 @@ class Lease(GrantedLease):
 
     async def __aexit__(self, *exception: object) -> None:
         await self.revoke()
-
-
-class Granting:
-    """The object that `AsyncDict.lease` returns. Both `await` and `async with` request the lease and return it.
-    `async with` also revokes it at the end of the block.
-
-    If the request is cancelled, a lease that was already granted is revoked.
-    """
-
-    def __init__(self, calls: Calls, ttl: float) -> None:
-        self._calls, self._ttl = calls, ttl
-        self._lease: Lease | None = None
-
-    async def _grant(self) -> Lease:
-        calls, node = self._calls, await self._calls.copied()
-        if node.failure is not None:
-            raise_copy(node.failure)
-        bell, seconds = calls.bell(), calls.timeout
-        held, write = node.leases.ask(self._ttl, bell.ring)
-        try:
-            if not await bell.wait(seconds):
-                raise not_granted(seconds)
-            result_of(write)
-        except BaseException:
-            node.leases.revoke(held, "nobody waited for it")
-            raise
-        return Lease(calls, held)
-
-    def __await__(self) -> Generator[Any, Any, Lease]:
-        return self._grant().__await__()
-
-    async def __aenter__(self) -> Lease:
-        self._lease = await self._grant()
-        return self._lease
-
-    async def __aexit__(self, *exception: object) -> None:
-        if self._lease is not None:
-            await self._lease.revoke()
 
 
 # -- leadership -------------------------------------------------------------------------------------------------------
@@ -332,12 +267,14 @@ class Leadership(Unpicklable):
             work.cancel()
             await asyncio.wait([work])
         except asyncio.CancelledError:
-            held.lost.set()
+            held._node.locks.end_work(held._request)
             work.cancel()
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
                 await ended(work, self._calls.timeout)
             if work.done():
                 self._outcome(work, held)
+            else:
+                held._node.locks.abandon_work(held._request)
             raise
         else:
             return self._outcome(work, held)
@@ -379,13 +316,10 @@ class Leadership(Unpicklable):
 # `AsyncCoordination`: the methods of `AsyncDict` for leases, locks, semaphores and leadership.
 
 
-class AsyncCoordination(Internals[K, V]):
+class AsyncCoordination(AsyncInternals[K, V]):
     """The methods of `AsyncDict` for leases, locks, semaphores and leadership."""
 
-    sync: ReplicatedDict[K, V]
-    _calls: Calls
-
-    def lease(self, ttl: float = 10.0) -> Granting:
+    def lease(self, ttl: float = 10.0) -> Taking[Lease]:
         """Request a lease. The node's own thread renews it. See `ReplicatedDict.lease` for arguments and errors.
 
         Returns:
@@ -400,7 +334,13 @@ class AsyncCoordination(Internals[K, V]):
             >>> "workers/7" in a
             False
         """
-        return Granting(self._calls, ttl_of(ttl))
+        seconds, calls = ttl_of(ttl), self._calls
+
+        async def take() -> Lease:
+            node, bell = await calls.copied(), calls.bell()
+            return Lease(calls, await make_waits(lease_steps(node, seconds, calls.timeout, bell.ring), bell))
+
+        return Taking(take)
 
     def lock(self, name: str, *, ttl: float = 10.0, shared: bool = False, info: str = "") -> Lock:
         """Create a lock that only one process of the cluster can hold at a time. See `ReplicatedDict.lock`.
@@ -410,11 +350,11 @@ class AsyncCoordination(Internals[K, V]):
             ...     await a.set("report/total", 17, fence=held)
             1
         """
-        return Lock(self._calls, wanted_lock(name, ttl, shared, info))
+        return Lock(self, wanted_lock(name, ttl, shared, info))
 
     def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Lock:
         """Create a semaphore with this number of permits for the whole cluster. See `ReplicatedDict.semaphore`."""
-        return Lock(self._calls, wanted_permit(name, permits, ttl, info))
+        return Lock(self, wanted_permit(name, permits, ttl, info))
 
     def locks(self) -> tuple[LockInfo, ...]:
         """Return the holders of all locks and permits, according to this node's copy.

@@ -5,39 +5,83 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Self
 
-from replidict.aio.calls import Bell
-from replidict.api.internals import Internals, K, V
-from replidict.api.watch import Change, ChangeReader, OpenWatch
+from typing_extensions import override
+
+from replidict.aio.calls import AsyncInternals
+from replidict.api.internals import K, V
+from replidict.api.watch import Change, ChangeReader, Given, OpenIterator, OpenWatch, Reader
 from replidict.errors import ClosedError
 from replidict.node.arguments import seconds_of
 from replidict.threads import Call
 
 AT_ONCE = 32
-"""One in this many calls to `next` lets other tasks run first. All other calls return immediately if a change is
-available."""
+"""One in this many calls to `next` lets other tasks run first. All other calls return immediately if there is
+something to read."""
 
 
-class Watch(OpenWatch[K, V]):
+class WaitingIterator(OpenIterator[Given]):
+    """The base class of `Watch` and `Following`. An object that is garbage-collected is closed."""
+
+    def __init__(self, d: AsyncInternals[Any, Any]) -> None:
+        super().__init__(d)
+        self._bell, self._given = d._calls.bell(), 0
+
+    async def _next(self, timeout: float | None) -> Given | None:
+        """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
+        clock = self._node.clock
+        deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
+        waited = False
+        self._given += 1
+        if self._given % AT_ONCE == 0:
+            await asyncio.sleep(0)
+        while True:
+            found = self._reader.take()
+            if found is not None or waited:
+                return found
+            waited = not await self._wait(None if deadline is None else max(deadline - clock(), 0.0))
+
+    async def _wait(self, seconds: float | None) -> bool:
+        """Wait until there may be something to read. Returns False if that takes longer than `seconds`."""
+        return await self._bell.wait(seconds)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Given:
+        try:
+            found = await self._next(None)
+        except ClosedError:
+            if self._reader.closed and not self._reader.inherited:
+                raise StopAsyncIteration from None
+            raise
+        assert found is not None, "without a timeout, `_next` waits until there is something to read"
+        return found
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        reader: Reader[Given] | None = getattr(self, "_reader", None)  # missing if `__init__` raised
+        if reader is not None:
+            reader.close()
+
+
+class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
     """An asynchronous iterator over the changes to a dict, returned by `AsyncDict.watch`.
 
     Only one task at a time may use a watch, but `close` is thread-safe. A watch is closed when it is garbage-collected.
     """
 
     def __init__(
-        self,
-        d: Internals[K, V],
-        bell: Bell,
-        key: Any,
-        prefix: str | None,
-        after: int | None,
-        snapshot: bool,
-        resync: bool,
+        self, d: AsyncInternals[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
-        self._dict, self._node, self._bell = d, d._host.node, bell
-        self._given = 0
+        super().__init__(d)
         self._looking: Call[None] | None = None
-        self._changes = ChangeReader(d, key, prefix, after, snapshot, resync, bell.ring)
-        if self._changes.wants_state:
+        self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._bell.ring)
+        if self._reader.wants_state:
             self._begin_to_look()
 
     async def next(self, timeout: float | None = None) -> Change[K, V] | None:
@@ -56,63 +100,21 @@ class Watch(OpenWatch[K, V]):
             StorageError: The node has stopped.
             DecodingError: This machine can't decode a value; the next call tries the same change again.
         """
-        clock = self._node.clock
-        deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
-        waited = False
-        self._given += 1
-        if self._given % AT_ONCE == 0:
-            await asyncio.sleep(0)
-        while True:
-            change = self._changes.take()
-            if change is None and self._changes.wants_state:
-                if not await self._look(deadline):
-                    return None
-            elif change is not None or waited:
-                return change
-            else:
-                left = None if deadline is None else max(deadline - clock(), 0.0)
-                waited = not await self._bell.wait(left)
+        return await self._next(timeout)
 
-    async def _look(self, deadline: float | None) -> bool:
-        """Wait until the node's thread has copied the current state, or the watch is closed. If this call is cancelled,
-        the next one waits for the same copy. Returns False if the node's copy can't be read before `deadline`."""
-        looking = self._looking or self._begin_to_look()
-        while not looking.done():
-            if self._changes.closed:
-                return True
-            # Once the copy can be read, the node's thread answers soon, even if no time is left.
-            left = None if self._node.copied or deadline is None else max(deadline - self._node.clock(), 0.0)
-            if left == 0:
-                return False
-            await self._bell.wait(left)
-        self._looking = None
-        looking.result()
+    @override
+    async def _wait(self, seconds: float | None) -> bool:
+        if not self._reader.wants_state:
+            return await super()._wait(seconds)
+        looking = self._looking or self._begin_to_look()  # a cancelled call may have begun
+        # Once the copy can be read, the node's thread answers soon, even if no time is left.
+        if not looking.done() and not await super()._wait(None if self._node.copied else seconds):
+            return False
+        if looking.done():
+            self._looking = None
+            looking.result()
         return True
 
     def _begin_to_look(self) -> Call[None]:
-        self._looking = self._node.call(self._changes.look, self._bell.ring, reads=True)
+        self._looking = self._node.call(self._reader.look, self._bell.ring, reads=True)
         return self._looking
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change[K, V]:
-        try:
-            change = await self.next()
-        except ClosedError:
-            if self._changes.closed and not self._changes.inherited:
-                raise StopAsyncIteration from None
-            raise
-        assert change is not None, "without a timeout, `next` waits until there is a change"
-        return change
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exception: object) -> None:
-        self.close()
-
-    def __del__(self) -> None:
-        changes: ChangeReader[K, V] | None = getattr(self, "_changes", None)  # missing if `__init__` raised
-        if changes is not None and not changes.closed:
-            changes.close()

@@ -15,6 +15,7 @@ from replidict.options import NO_NETWORK
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import member_of
 from replidict.status import Member, Status
+from replidict.storage.directory import absolute
 from replidict.storage.snapshot import restore
 
 
@@ -43,7 +44,7 @@ class Administration(Internals[K, V]):
             deadline = node.clock() + seconds
             node.await_copy(seconds)
             seconds = max(deadline - node.clock(), 0.0)
-        make_current(self._host.node, seconds)
+        make_current(self._host.node, seconds, applied=True)
 
     def wait_ready(self, timeout: float | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date.
@@ -254,6 +255,6 @@ class Administration(Internals[K, V]):
 
         Raises:
             StorageError: The backup is damaged, or `path` already contains a node; nothing was changed.
-            ValueError: `address` is invalid.
+            ValueError: `address` is invalid, or `path` is empty.
         """
-        restore(Path(backup).absolute(), Path(path).absolute(), NO_NETWORK if address is None else member_of(address))
+        restore(Path(backup).absolute(), absolute(path), NO_NETWORK if address is None else member_of(address))

@@ -8,11 +8,22 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import Callable, Mapping
-from typing import Any, Self, TypeVar
+from collections.abc import Callable, Generator, Mapping
+from typing import Any, Self, TypedDict, TypeVar, get_type_hints
 
 from replidict.api.internals import Internals, K, Unpicklable, V
-from replidict.api.locks import Held, Lock, Patience, Semaphore, give_back, is_held, obtain, wanted_lock, wanted_permit
+from replidict.api.locks import (
+    Held,
+    Lock,
+    Patience,
+    Semaphore,
+    give_back,
+    is_held,
+    make_waits,
+    obtain,
+    wanted_lock,
+    wanted_permit,
+)
 from replidict.errors import ClosedError, NotCommitted, ReplidictError, brief, raise_copy, waits_for_itself
 from replidict.machine.outcomes import Item
 from replidict.node.arguments import check_has_run, check_iterates_nothing, check_plain, check_takes, text_of, ttl_of
@@ -59,8 +70,8 @@ class GrantedLease(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lease has ended or may have ended.
 
-        If the cluster can't be reached, the event is set before the lease expires. While the node's disk hangs, the
-        event may be set too late: only `check` notices the loss in time.
+        If the cluster can't be reached, the event is set before the lease expires. While the node's disk hangs, it may
+        be set half a second later.
         """
         return self._held.lost
 
@@ -125,9 +136,22 @@ class Lease(GrantedLease):
         self.revoke()
 
 
-def not_granted(seconds: float) -> NotCommitted:
-    """Return the error for a lease that was not granted in time."""
-    return NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
+def lease_steps(
+    node: LocalNode, ttl: float, seconds: float, ring: Callable[[], object]
+) -> Generator[float | None, bool, HeldLease]:
+    """Request a lease, and wait up to `seconds` until it is granted. Threads and coroutines run this generator like
+    `acquire_steps`."""
+    if node.failure is not None:
+        raise_copy(node.failure)
+    held, write = node.leases.ask(ttl, ring)
+    try:
+        if not (yield seconds):
+            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
+        result_of(write)
+    except BaseException:
+        node.leases.revoke(held, "nobody waited for it")
+        raise
+    return held
 
 
 # -- leadership -------------------------------------------------------------------------------------------------------
@@ -192,21 +216,22 @@ class Leadership(Unpicklable):
         return is_held(self._held)
 
     def stop(self) -> None:
-        """End this candidate: set `held.lost`, wait until the work has returned, and release the lock.
+        """End this candidate: tell the work that its lock is lost, wait until it has returned, and release the lock.
 
-        If the work is still running after the dict's timeout, the lock is released anyway. Thread-safe and idempotent.
+        `held.lost` is set. If the work is still running after the dict's timeout, the `held.on_lost` callbacks are
+        called, and the lock is released. Thread-safe and idempotent.
         """
         self._stopping.set()
         self._patience.end()
         held = self._held
         if held is not None:
-            held.lost.set()
+            self._node.locks.end_work(held._request)
         if threading.get_ident() == self._thread.ident or in_node_thread():
             return
         if not self._thread.is_alive():
             return  # the thread has ended, or this is a forked child, which has only the thread that called `fork`
         if not self._ended.wait(self._timeout) and held is not None:
-            self._node.locks.withdraw(held._request)
+            self._node.locks.abandon_work(held._request)
 
     def _run(self) -> None:
         try:
@@ -357,22 +382,10 @@ class Coordination(Internals[K, V]):
             >>> "workers/7" in d
             False
         """
-        seconds = ttl_of(ttl)
-        node = self._node
-        if node.failure is not None:
-            raise_copy(node.failure)
+        seconds, node, patience = ttl_of(ttl), self._node, Patience()
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "no lease was requested")
-        done = Latch()
-        held, write = node.leases.ask(seconds, done.set)
-        try:
-            if not done.wait(self._timeout):
-                raise not_granted(self._timeout)
-            result_of(write)
-        except BaseException:
-            node.leases.revoke(held, "nobody waited for it")
-            raise
-        return Lease(self, held)
+        return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, patience.ring), patience))
 
     # -- locks --------------------------------------------------------------------------------------------------------
 
@@ -435,7 +448,7 @@ class Coordination(Internals[K, V]):
             ...     [(each.name, each.info) for each in d.locks()]
             [('report', 'nightly')]
         """
-        return self._node.look(lambda: self._node.locks.infos(self._node.cluster_clock.now()))
+        return self._node.lock_infos()
 
     def break_lock(self, name: str, *, token: int) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
@@ -516,41 +529,62 @@ class Coordination(Internals[K, V]):
             >>> d.leader("scheduler") is None
             True
         """
-        name = text_of(name, "name", 1)
-        return next((each for each in self.locks() if each.name == name), None)
+        return next(iter(self._node.lock_infos(text_of(name, "name", 1))), None)
 
 
 # -- write options ----------------------------------------------------------------------------------------------------
 #
-# Validates the options that writes accept: `ttl`, `lease` and `fence`.
+# The options that writes accept: `ttl`, `lease`, `fence` and `timeout`.
+
+
+class StoreOptions(TypedDict, total=False):
+    """The options of a write in a transaction."""
+
+    ttl: float | None
+    lease: GrantedLease | None
+
+
+class SubmitOptions(StoreOptions, total=False):
+    """The options of `submit`, which waits for nothing."""
+
+    fence: Held | None
+
+
+class WriteOptions(SubmitOptions, total=False):
+    """The options of all other writes."""
+
+    timeout: float | None
 
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def with_options(method: Method) -> Method:
-    """Hide a method's `**unknown` parameter from `help` and editors. The parameter exists only so that a
-    misspelled argument causes a helpful error message."""
-    own = inspect.signature(method)
-    shown = [each for each in own.parameters.values() if each.kind is not each.VAR_KEYWORD]
-    method.__signature__ = own.replace(parameters=shown)  # type: ignore[attr-defined]
-    return method
+def with_options(kind: type[Any]) -> Callable[[Method], Method]:
+    """Let `help` and editors show a method's `**options` as the separate arguments that the `TypedDict` `kind` has."""
+
+    def showing(method: Method) -> Method:
+        own = inspect.signature(method)
+        shown = [each for each in own.parameters.values() if each.kind is not each.VAR_KEYWORD]
+        for name, annotation in get_type_hints(kind).items():
+            shown.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation))
+        method.__signature__ = own.replace(parameters=shown)  # type: ignore[attr-defined]
+        return method
+
+    return showing
 
 
 def modifiers_of(
-    d: Internals[Any, Any] | None,
-    ttl: float | None,
-    lease: GrantedLease | None,
-    fence: Held | None,
-    unknown: Mapping[str, object],
+    d: Internals[Any, Any] | None, options: Mapping[str, Any], kind: type[Any] = WriteOptions
 ) -> Modifiers:
     """Validate the options of a write, and return them as `Modifiers`. `d` is the dict that is written; it is needed
-    only for `fence`. Raises `ValueError` if an option is invalid, or `TypeError` if `unknown` is not empty."""
-    if unknown:
+    only for `fence`. Raises `ValueError` if an option is invalid, or `TypeError` if `kind` has no such option."""
+    if not kind.__optional_keys__.issuperset(options):
+        [unknown, *_] = options.keys() - kind.__optional_keys__
         raise TypeError(
-            f"there is no argument {next(iter(unknown))}=: ttl= is the number of seconds until the key expires, lease= "
-            "a lease that it ends with, fence= a lock that must be held, and timeout= how long to wait for a majority"
+            f"there is no argument {unknown}=: ttl= is the number of seconds until the key expires, lease= a lease "
+            "that it ends with, fence= a lock that must be held, and timeout= how long to wait for a majority"
         )
+    ttl, lease, fence = options.get("ttl"), options.get("lease"), options.get("fence")
     if ttl is None and lease is None and fence is None:
         return PLAIN
     if lease is not None and not isinstance(lease, GrantedLease):
@@ -559,6 +593,11 @@ def modifiers_of(
     ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
     token = None if fence is None or d is None else fence_of(fence, d._host.node)
     return Modifiers(ttl_ms, None if lease is None else lease.id, token)
+
+
+def checked(d: Internals[Any, Any], options: Mapping[str, Any]) -> tuple[Modifiers, float]:
+    """Validate the options of a write, and return its `Modifiers` and its timeout in seconds."""
+    return modifiers_of(d, options) if options else PLAIN, d._seconds(options.get("timeout"))
 
 
 def fence_of(fence: Held | None, node: LocalNode) -> tuple[str, int] | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Hashable
 from types import FunctionType
-from typing import Any, ClassVar, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeVar
 
 from typing_extensions import override
 
@@ -18,7 +19,7 @@ from replidict.node.operations import Operations
 from replidict.node.statistics import Recent
 from replidict.options import Options
 from replidict.server.open_node import OpenNode
-from replidict.server.shared_node import Opened
+from replidict.server.shared_node import SharedNode
 
 # -- internals --------------------------------------------------------------------------------------------------------
 #
@@ -36,7 +37,7 @@ Public = TypeVar("Public")
 class Internals(Generic[K, V]):
     """The attributes of an open dict. `ReplicatedDict` sets them, and `AsyncDict` copies them."""
 
-    _host: Opened
+    _host: OpenNode | SharedNode
     _codec: Codec
     _decode: Callable[[bytes], Any]
     _options: Options
@@ -45,6 +46,15 @@ class Internals(Generic[K, V]):
     _timeout: float
     _prefix: str = ""
     """The prefix that this dict's keys have in the log. It is empty, except in a sub-dict."""
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            # A subclass may use these names for its own attributes.
+            if name in ("codec", "options", "timeout") and type(self).__module__.startswith("replidict."):
+                text = f"{name}= is an argument of ReplicatedDict: an attribute with this name changes nothing"
+                warnings.warn(text, UserWarning, stacklevel=2)
+            super().__setattr__(name, value)
 
     def _seconds(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else seconds_of(timeout, "timeout")
@@ -89,7 +99,7 @@ def options_of(d: Internals[Any, Any]) -> Options:
 
 def recent_of(d: Internals[Any, Any]) -> Recent:
     """Return statistics about the last few minutes. Does not block."""
-    return d._host.statistics.recent()
+    return d._host.node.statistics.recent()
 
 
 def runs_node(d: Internals[Any, Any]) -> bool:

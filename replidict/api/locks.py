@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+from typing import Any
 
 from replidict.api.internals import Internals, Unpicklable
 from replidict.errors import (
@@ -18,9 +18,8 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine.coordination import EXCLUSIVE
-from replidict.machine.state_machine import StateMachine
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import rounded
+from replidict.node.calls import Returned, rounded
 from replidict.node.coordination import LockRequest, RequestState, Wanted
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write, result_of
@@ -67,8 +66,8 @@ class Held(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lock is lost or may have been lost.
 
-        If the cluster can't be reached, the event is set before the lock expires. While the node's disk hangs, the
-        event may be set too late: only `check` and `fence=` notice the loss in time.
+        If the cluster can't be reached, the event is set before the lock expires. While the node's disk hangs, it may
+        be set half a second later.
         """
         return self._request.lost
 
@@ -217,9 +216,6 @@ def check_given_back(held: Held, write: Write) -> None:
 # The functions that request a lock and wait for it. Threads and coroutines share `acquire_steps`.
 
 
-Returned = TypeVar("Returned")
-
-
 class Patience:
     """Lets a thread wait until another thread wakes it with `ring`, or ends the wait with `end`."""
 
@@ -256,7 +252,8 @@ def obtain(
     patience: Patience | None = None,
 ) -> Held | None:
     """Request a lock and wait in this thread until it is granted. See `acquire_steps`."""
-    refuse_in_node_thread(wanted.name)
+    if in_node_thread():
+        raise waits_for_itself(NotCommitted, f"the lock {wanted.name!r} was not requested, and is not held")
     patience = patience or Patience()
     return make_waits(node, acquire_steps(node, d, wanted, seconds, wait, patience.ring), patience)
 
@@ -312,12 +309,6 @@ def acquire_steps(
         # goes to the end of the queue.
 
 
-def refuse_in_node_thread(name: str) -> None:
-    """Raise `NotCommitted` if this is a node's thread, which must not wait for a lock."""
-    if in_node_thread():
-        raise waits_for_itself(NotCommitted, f"the lock {name!r} was not requested, and is not held")
-
-
 def check_flag(value: object, name: str) -> None:
     """Raise `TypeError` for a number of seconds or a text where a bool is expected, as `threading.Lock` does."""
     if isinstance(value, float | str):
@@ -346,16 +337,6 @@ def waiting_for(blocking: object, timeout: float | None, answer: float) -> tuple
     return True, timeout
 
 
-def is_taken(node: LocalNode, wanted: Wanted) -> bool:
-    """Whether a lock is held, or all permits of a semaphore are taken, according to this node's copy."""
-
-    def look(machine: StateMachine) -> bool:
-        lock = machine.coordination.locks.by_name.get(wanted.name)
-        return lock is not None and len(lock.holders) >= max(wanted.permits, 1)
-
-    return node.look(lambda: look(node.machine))
-
-
 def not_obtained(node: LocalNode, name: str, seconds: float) -> LockTimeout:
     """Return the error for a `with` block whose lock was not acquired in time."""
     lock = node.machine.coordination.locks.by_name.get(name)
@@ -374,15 +355,17 @@ def not_obtained(node: LocalNode, name: str, seconds: float) -> LockTimeout:
 # `Lock` and `Semaphore`: like the classes in `threading`, but for the whole cluster.
 
 
-class _Permits(Unpicklable):
-    """The common base of `Lock` and `Semaphore`. It keeps track of the permits that the object holds."""
+class OpenLock(Unpicklable):
+    """The base class of `Lock` and `Semaphore`, and of their asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and make one of the same name"
 
     def __init__(self, d: Internals[Any, Any], wanted: Wanted) -> None:
-        self._dict, self._node, self._timeout = d, d._host.node, d._timeout
-        self._wanted = wanted
+        self._dict, self._timeout, self._wanted = d, d._timeout, wanted
         self._permits = HeldPermits()
+
+    _owner = staticmethod(threading.get_ident)
+    """Returns a number that identifies the calling thread, or the calling task with asyncio."""
 
     @property
     def name(self) -> str:
@@ -391,12 +374,12 @@ class _Permits(Unpicklable):
 
     @property
     def held(self) -> Held | None:
-        """The lock or permit that this thread acquired most recently and has not released yet.
+        """The lock or permit that this thread or task acquired most recently and has not released yet.
 
-        If this thread holds none, `held` is the one that another thread acquired most recently, or None if this object
+        If it holds none, `held` is the one that another thread or task acquired most recently, or None if this object
         holds no lock or permit at all.
         """
-        return self._permits.last(threading.get_ident())
+        return self._permits.last(self._owner())
 
     def locked(self) -> bool:
         """Return whether the lock is held, according to this node's copy.
@@ -406,17 +389,21 @@ class _Permits(Unpicklable):
         Raises:
             ClosedError, StorageError: The node has stopped.
         """
-        return is_taken(self._node, self._wanted)
+        return len(self._dict._host.node.lock_infos(self.name)) >= max(self._wanted.permits, 1)
+
+
+class BlockingLock(OpenLock):
+    """The base class of `Lock` and `Semaphore`."""
 
     def _acquire(self, blocking: bool, timeout: float | None) -> bool:
         wait, seconds = waiting_for(blocking, timeout, self._timeout)
-        held = obtain(self._node, self._dict, self._wanted, seconds, wait=wait)
+        held = obtain(self._dict._host.node, self._dict, self._wanted, seconds, wait=wait)
         if held is not None:
-            self._permits.add(threading.get_ident(), held)
+            self._permits.add(self._owner(), held)
         return held is not None
 
     def _release(self, n: int) -> None:
-        permits = self._permits.take(threading.get_ident(), n)
+        permits = self._permits.take(self._owner(), n)
         if not permits:
             raise not_held(self.name, self._permits, n)
         lost = None
@@ -430,7 +417,7 @@ class _Permits(Unpicklable):
 
     def __enter__(self) -> Held:
         if not self._acquire(True, self._timeout):
-            raise not_obtained(self._node, self.name, self._timeout)
+            raise not_obtained(self._dict._host.node, self.name, self._timeout)
         held = self.held
         assert held is not None
         return held
@@ -443,7 +430,7 @@ class _Permits(Unpicklable):
                 raise
 
 
-class Lock(_Permits):
+class Lock(BlockingLock):
     """A lock that only one process of the cluster can hold at a time, with the methods of `threading.Lock`.
 
     The lock belongs to this object, not to a thread, so any thread may release it. `with lock as held:` raises
@@ -502,7 +489,7 @@ class Lock(_Permits):
         return f"<{state} replidict.Lock object {self.name!r}, {token}at {id(self):#x}>"
 
 
-class Semaphore(_Permits):
+class Semaphore(BlockingLock):
     """A semaphore for the whole cluster, with the methods of `threading.BoundedSemaphore`.
 
     One object may hold several permits. `with semaphore as held:` acquires one permit, and raises the same errors as

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 from queue import Empty
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Self, cast
 
 from replidict.api.internals import Internals, K, Unpicklable, V
 from replidict.api.locks import Held, check_flag, obtain, withdraw
-from replidict.api.streams import adopting, entries_of, prefix_of
-from replidict.api.transaction import Transaction, finishing, has_ended
+from replidict.api.streams import Value, adopting, entries_of, prefix_of
+from replidict.api.transaction import Transaction, finishing
 from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key, value_of
@@ -18,14 +18,12 @@ from replidict.node.calls import Prepared, Steps, rounded
 from replidict.node.coordination import JOB, JobRequest, Wanted, milliseconds
 from replidict.node.local_node import LocalNode
 
-Value = TypeVar("Value")
-
 PRIORITY_MAX = 2**31
 """Priorities are strictly between `-PRIORITY_MAX` and `PRIORITY_MAX`."""
 
 # -- jobs -------------------------------------------------------------------------------------------------------------
 
-FINISHED, GIVEN_BACK = "finished", "given back"
+FINISHED, GIVEN_BACK, LOST = "finished", "given back", "lost to another worker"
 
 
 class TakenJob(Unpicklable, Generic[Value]):
@@ -41,7 +39,10 @@ class TakenJob(Unpicklable, Generic[Value]):
         self._request, self._job = request, request.job
         request.seen = True
         self._ended = ""
-        """How this object has ended the job: `FINISHED` or `GIVEN_BACK`, or an empty str if it has not."""
+        """How the job has ended: `FINISHED`, `GIVEN_BACK` or `LOST`, or an empty str if that is not known yet."""
+        self._sent = ""
+        """What a command with an unknown outcome may have done to the job: `FINISHED` or `GIVEN_BACK`, or an empty str
+        if there is no such command. With one of each, this is `GIVEN_BACK`: `done` must never succeed by mistake."""
         self._transaction: Transaction[Any, Any] | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
@@ -83,7 +84,7 @@ class TakenJob(Unpicklable, Generic[Value]):
             raise TypeError(f"{brief(t)} is not a transaction: use `with d.transaction() as t: ... job.done(t)`")
         self._check()
         finishing(t, self._held._node, cmd.FinishJob(encode_key(self._job.key), self._request.number))
-        self._request.finishing, self._transaction = True, t
+        self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, t
 
     def _leave(self, failed: bool) -> bool:
         """Called at the end of the `with` block. If the block has raised an error, `failed` is True, and the job is
@@ -96,7 +97,9 @@ class TakenJob(Unpicklable, Generic[Value]):
         - If `t` is still open, the job will be removed when `t` commits. If `t` fails instead, the job is given back
           once this object is garbage-collected.
         """
-        removed_later = self._transaction is not None and not has_ended(self._transaction)
+        if self._sent == GIVEN_BACK and self._transaction is None:
+            failed = True  # the outcome of `give_back` may be unknown: the job must not be removed
+        removed_later = self._transaction is not None and not self._transaction._over
         if failed or (self._transaction is not None and not removed_later and self._open):
             if self._open:
                 self._ended = GIVEN_BACK
@@ -116,23 +119,28 @@ class TakenJob(Unpicklable, Generic[Value]):
         Does nothing if the job has already ended in this way. Raises `LeaseLost` if the job was lost, or if it has
         already ended in the other way.
         """
-        if self._ended or (not self._open and not self.lost.is_set()):
-            ended = self._ended or FINISHED  # if this object has not ended the job, a transaction has finished it
-            if ended != how:
-                raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now")
-            return
-        self._check()
-        self._request.finishing = True  # so that the node does not report the job as lost once the job has ended
-        try:
-            yield Prepared(operation, 64), seconds
-        except LeaseLost:
-            withdraw(self._held)
-            raise
-        except BaseException:
-            self._request.finishing = self._transaction is not None
-            raise
-        self._ended = how
-        self._held._node.locks.forget(self._request)
+        if not self._ended and (self._open or self.lost.is_set()):
+            self._check()
+            node, request, sent = self._held._node, self._request, self._sent
+            self._sent = sent if sent == GIVEN_BACK else how
+            request.finishing = True  # so that the node does not report the job as lost once the job has ended
+            try:
+                had_job = (yield Prepared(operation, 64), seconds) is not None
+            except LeaseLost:
+                had_job = False
+            except NotCommitted:
+                self._sent, request.finishing = sent, bool(sent)
+                raise
+            if had_job:
+                self._ended = how
+            elif sent and request.lease.id in node.machine.coordination.leases.open:
+                self._ended = sent  # an earlier command, whose outcome was unknown, has ended the job
+            else:
+                self._ended = LOST
+            node.locks.forget(request)
+        ended = self._ended or self._sent
+        if ended != how:
+            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now")
 
     def _done(self, seconds: float) -> Steps[None]:
         return self._ending(cmd.FinishJob(encode_key(self._job.key), self._request.number), seconds, FINISHED)
@@ -182,7 +190,7 @@ class Job(TakenJob[Value]):
             LeaseLost: The job was lost, and another worker may have it. With a transaction, this can also be raised
                 at the end of the transaction. In that case, nothing is written.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`. After `NotCommitted`,
-                this worker still has the job.
+                this worker still has the job. After `OutcomeUnknown`, the same call can be repeated.
 
         Example:
             >>> jobs = d.queue("thumbnails/")

@@ -5,19 +5,19 @@ from __future__ import annotations
 import os
 import sys
 import weakref
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Reversible
+from collections.abc import Hashable, Iterator, Mapping, Reversible
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, Unpack, overload
 
 from typing_extensions import override
 
 from replidict.api.administration import Administration
 from replidict.api.coordination import Coordination
-from replidict.api.internals import public
+from replidict.api.internals import K, V, public
 from replidict.api.queues import Queues
 from replidict.api.streams import Streams
 from replidict.api.transact import Transactions
-from replidict.api.views import Items, Keys, Values, Versioned, contents
+from replidict.api.views import Items, Keys, ReadOptions, Values, Versioned, contents
 from replidict.api.watch import Watching
 from replidict.api.writing import Writing
 from replidict.errors import ReplidictError, brief
@@ -41,12 +41,9 @@ from replidict.server.open_node import OpenNode
 from replidict.server.shared_node import SharedNode
 
 if TYPE_CHECKING:
-    from _typeshed import SupportsKeysAndGetItem
-
     from replidict.aio.async_dict import AsyncDict
+    from replidict.api.writing import Pairs
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 D = TypeVar("D")
 K2 = TypeVar("K2", bound=Hashable)
 
@@ -272,19 +269,9 @@ class ReplicatedDict(
             return value_of(self._decode, key, item.value)  # type: ignore[no-any-return]
 
     @overload
-    def get(
-        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
-    ) -> V | None: ...
+    def get(self, key: K, /, **options: Unpack[ReadOptions]) -> V | None: ...
     @overload
-    def get(
-        self,
-        key: K,
-        default: V | D,
-        *,
-        linearizable: bool = ...,
-        max_staleness: float | None = ...,
-        timeout: float | None = ...,
-    ) -> V | D: ...
+    def get(self, key: K, default: V | D, **options: Unpack[ReadOptions]) -> V | D: ...
     @override
     def get(
         self,
@@ -467,11 +454,7 @@ class ReplicatedDict(
     def __ror__(self, other: Mapping[Any, Any]) -> dict[Any, Any]:
         return dict(other.items()) | self.snapshot() if isinstance(other, Mapping) else NotImplemented
 
-    @overload  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
-    def __ior__(self, other: SupportsKeysAndGetItem[K, V]) -> Self: ...
-    @overload
-    def __ior__(self, other: Iterable[tuple[K, V]]) -> Self: ...
-    def __ior__(self, other: Any) -> Self:  # type: ignore[misc]
+    def __ior__(self, other: Pairs[K, V]) -> Self:  # type: ignore[misc]  # accepts an iterable of pairs, like `dict`
         self.update(other)
         return self
 
@@ -568,6 +551,13 @@ class SubDict(ReplicatedDict[str, V]):
     @override
     def __enter__(self) -> NoReturn:
         raise self._not_closable()
+
+    @override
+    def backup(self, path: object) -> NoReturn:
+        """Always raises `ReplidictError`, because only the whole dict can be backed up."""
+        raise ReplidictError(
+            "a backup contains the whole dict: call backup() on the dict that this sub-dict belongs to"
+        )
 
     def _not_closable(self) -> ReplidictError:
         return ReplidictError(f"the sub-dict {brief(self._prefix)} can't be closed: close the dict that it belongs to")

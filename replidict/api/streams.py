@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from replidict.api.internals import Internals, K, Unpicklable, V
-from replidict.api.locks import Patience
+from replidict.api.watch import BlockingIterator, Reader
 from replidict.errors import (
-    ClosedError,
     HistoryLost,
     NotCommitted,
     OutcomeUnknown,
-    ReplidictError,
     brief,
-    raise_copy,
-    waits_for_itself,
 )
 from replidict.machine import commands as cmd
 from replidict.machine.codec import value_of
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import key_of, number_in
-from replidict.node.arguments import encoded_value, number_of, seconds_of, text_of
+from replidict.node.arguments import encoded_value, number_of, text_of
 from replidict.node.calls import Prepared, Steps
 from replidict.node.local_node import LocalNode
-from replidict.node.reads import confirm, pairs_in_order
-from replidict.node.watch_history import Cursor, Interest
-from replidict.threads import in_node_thread
+from replidict.node.reads import pairs_in_order
+from replidict.node.watch_history import Interest
 
 Value = TypeVar("Value")
 
@@ -51,21 +45,15 @@ def prefix_of(d: Internals[Any, Any], prefix: object) -> str:
 
 
 def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
-    """Turn the entries under a prefix into a queue if `jobs` is True, otherwise into a stream. This is needed after an
-    import, which only stores the keys. Does nothing if there are no entries, or if the prefix already has a stream or
-    queue."""
-
-    def not_adopted() -> bool:
-        return prefix not in node.machine.coordination.queues.series
-
-    if not_adopted() and not pairs_in_order(node.machine, prefix, None, 1)[1]:
-        # This copy may be behind. When a write returns, the copy includes all earlier ones, so send one without effect.
-        try:
-            yield Prepared(cmd.RenewLeases([]), 16), seconds
-        except OutcomeUnknown:
-            raise NotCommitted(f"no majority answered in time, so nothing was done: check {node.needed}") from None
-    if not_adopted() and pairs_in_order(node.machine, prefix, None, 1)[1]:
-        yield Prepared(cmd.AdoptEntries(prefix, jobs), len(prefix)), seconds
+    """Create a queue under a prefix if `jobs` is True, otherwise a stream. If there are entries already, for instance
+    because they were imported, they belong to it. Does nothing if the prefix already has a stream or queue."""
+    if prefix in node.machine.coordination.queues.series:
+        return
+    revision, found = pairs_in_order(node.machine, prefix, None, 1)
+    try:
+        yield Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16), seconds
+    except OutcomeUnknown:
+        raise NotCommitted(f"no majority answered in time, so nothing was done: check {node.needed}") from None
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
@@ -76,73 +64,47 @@ def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[
 #
 # 1. The key of an entry contains its number, so a reader looks up the next entry by its key. If the key is absent, the
 #    entry was either removed or has not been appended yet. To tell which, the reader compares its number with the
-#    stream's highest number so far. The reader must get that highest number before it looks up the key, because an
-#    append first stores the entry, and then increases the highest number.
+#    stream's highest number so far. After getting that highest number, it must look up the key once more, because the
+#    entry may have been appended in the meantime.
 # 2. `entries_of` searches the sorted keys instead, because the numbers may have gaps, for instance after a restore.
 
 
-class EntryReader(Generic[Value]):
+class EntryReader(Reader[Entry[Value]], Generic[Value]):
     """Reads the entries of a stream in order, and remembers the position. Each follower has its own `EntryReader`."""
+
+    kind = "follower"
 
     def __init__(self, d: Internals[Any, Value], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
         """`wake` is called when there may be a new entry. Any thread may call it, and it must not block or raise."""
-        self._node, self._decode, self.prefix = d._host.node, d._decode, prefix
-        self.after = last_of(self._node, prefix) if after is None else after or self._before_oldest()
+        super().__init__(d)
+        self.prefix = prefix
+        self.after = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
         """The reader continues after the entry with this number."""
-        self._ahead = False
-        """Whether `after` is beyond the end of the stream. This can happen if the caller got the number before an older
-        backup was restored."""
-        if after and after > last_of(self._node, prefix):
-            # This node may just be behind the others, so `confirm` checks again once this copy is up to date.
+        if after:
+            self._doubt(after, lambda: last_of(self._node, prefix), wake)
+        self._begun = not after
+        """Whether to pass over skipped numbers. They may belong to entries that a restore has lost, so a follower that
+        resumes at such a gap gets `HistoryLost` instead."""
+        self._begin(Interest(prefix=prefix), wake)
 
-            def ahead() -> None:
-                self._ahead = True
-                wake()
-
-            confirm(self._node.reads, lambda: after > last_of(self._node, prefix), ahead)
-        self._begun = after == 0
-        while True:
-            try:
-                history = self._node.history
-                self._cursor = Cursor(history, Interest(prefix=prefix), wake, history.newest)
-                return
-            except HistoryLost:
-                pass  # the history has already dropped changes after `newest`: try again
-
-    def _before_oldest(self) -> int:
-        """Return the number before the oldest entry that is kept, or that of the newest one if none is kept."""
-        oldest = next((found for found, _, _ in entries_of(self._node, self.prefix, 0, 1)), None)
-        return last_of(self._node, self.prefix) if oldest is None else oldest - 1
+    def _oldest(self, after: int = 0) -> int:
+        """Return the number of the oldest entry after this one that is kept or, if there is none, the number that the
+        next entry will get."""
+        found = entries_of(self._node, self.prefix, after, 1)
+        return found[0][0] if found else last_of(self._node, self.prefix) + 1
 
     @property
-    def inherited(self) -> bool:
-        """Whether the process that this one was forked from created this reader."""
-        return self._cursor.inherited
+    def position(self) -> int:
+        """The number of the last entry that was read."""
+        return self.after
 
-    @property
-    def closed(self) -> bool:
-        """Whether `close` was called."""
-        return self._cursor.closed
-
-    def close(self) -> None:
-        """Close the reader, and call `wake` one last time. Idempotent, thread-safe, and allowed in signal handlers and
-        finalizers."""
-        self._cursor.close()
-
-    def take(self) -> Entry[Value] | None:
-        """Return the next entry, or None if there is none yet. Raises the same errors as `Following.next`."""
-        if self.inherited:
-            raise ClosedError("this follower belongs to the process that this one was forked from: open another here")
-        if self.closed:
-            raise ClosedError(f"this follower is closed: to continue, open another one with after={self.after}")
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+    def _take(self) -> Entry[Value] | None:
         if self._ahead:
             last = last_of(self._node, self.prefix)
             raise HistoryLost(
                 f"the stream {self.prefix!r} has never had an entry {self.after}, and is only at {last}: continue with "
                 "the number of an entry that was read from it, or with follow(after=0)",
-                next((found for found, _, _ in entries_of(self._node, self.prefix, 0, 1)), last + 1),
+                self._oldest(),
                 last,
             )
         found = self._next()
@@ -155,25 +117,38 @@ class EntryReader(Generic[Value]):
         """Make sure that `wake` is called when the next entry is appended."""
         while True:
             try:
-                return self._cursor.restart(self._node.history.newest)
+                self._cursor.restart(self._node.history.newest)
+                # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
+                while (found := self._cursor.read()) is not None:
+                    self._cursor.passed(found)
+                return
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
 
     def _next(self) -> Entry[Value] | None:
-        number, last = self.after + 1, last_of(self._node, self.prefix)
+        number = self.after + 1
         key = key_of(self.prefix, number)
         item = self._node.machine.find(key)
-        if item is not None:
-            entry: Entry[Value] = Entry(number, value_of(self._decode, key, item.value))
-            self.after, self._begun = number, True
-            return entry
+        if item is None:
+            last = last_of(self._node, self.prefix)  # slow if the entries were imported and are not a stream yet
+            item = self._node.machine.find(key)  # rule 1
+            if item is None:
+                return self._after_gap(number, last)
+        entry: Entry[Value] = Entry(number, value_of(self._decode, key, item.value))
+        self.after, self._begun = number, True
+        return entry
+
+    def _after_gap(self, number: int, last: int) -> Entry[Value] | None:
+        """Return the next entry if the absent entry `number` was skipped, for instance by a restore, or None if it has
+        not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
         series = self._node.machine.coordination.queues.series.get(self.prefix)
-        if self._begun and series is not None and (gap := dict(series.gaps).get(number)) is not None:
-            self.after = gap  # no entry is missing: these numbers were skipped, for instance by a restore
+        oldest = self._oldest(self.after)
+        skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
+        if self._begun and skipped_to is not None:
+            self.after = skipped_to
             return self._next()
-        oldest = next((found for found, _, _ in entries_of(self._node, self.prefix, self.after, 1)), last + 1)
         raise HistoryLost(
             f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The oldest one "
             f"left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
@@ -342,7 +317,7 @@ def after_of(after: int | None) -> int | None:
     )
 
 
-class Following(Unpicklable, Generic[Value]):
+class Following(BlockingIterator[Entry[Value]], Generic[Value]):
     """An iterator over the entries of a stream, returned by `Stream.follow`.
 
     Not thread-safe, except for `close`. If you use a follower in a `with` statement, it is closed at the end of the
@@ -359,12 +334,13 @@ class Following(Unpicklable, Generic[Value]):
 
     _instead = "open the directory there with share=True, and call follow(after=...) with the last number"
 
+    _reader: EntryReader[Value]
+
     def __init__(self, d: Internals[Any, Value], prefix: str, after: int | None) -> None:
         """See `Stream.follow`."""
-        d._host.node.await_copy()
-        self._dict: object = d  # keeps the dict open until this follower is closed
-        self._node, self._patience = d._host.node, Patience()
-        self._entries = EntryReader(d, prefix, after, self._patience.ring)
+        super().__init__(d)
+        self._node.await_copy()
+        self._reader = EntryReader(d, prefix, after, self._patience.ring)
 
     def next(self, timeout: float | None = None) -> Entry[Value] | None:
         """Wait for the next entry.
@@ -383,54 +359,11 @@ class Following(Unpicklable, Generic[Value]):
             DecodingError: This machine can't decode the value; the next call tries the same entry again.
             ValueError: `timeout` is not a valid number of seconds.
         """
-        deadline = None if timeout is None else self._node.clock() + seconds_of(timeout, "timeout")
-        waited = False
-        while True:
-            entry = self._entries.take()
-            if entry is not None or waited:
-                return entry
-            left = None if deadline is None else max(deadline - self._node.clock(), 0.0)
-            if left != 0 and in_node_thread():
-                raise waits_for_itself(ReplidictError, "there is no entry yet, and this call did not wait for one")
-            waited = not self._patience.wait(self._node, left)
-
-    def close(self) -> None:
-        """Close the follower. A loop over it ends, even if it is waiting for an entry. Thread-safe and idempotent."""
-        self._entries.close()
-        self._patience.ring()
-        self._dict = None
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Entry[Value]:
-        try:
-            entry = self.next()
-        except ClosedError:
-            if self._entries.closed and not self._entries.inherited:
-                raise StopIteration from None
-            raise
-        assert entry is not None, "without a timeout, `next` waits until there is an entry"
-        return entry
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    def __del__(self) -> None:
-        entries: EntryReader[Value] | None = getattr(self, "_entries", None)  # missing if `__init__` raised
-        if entries is None or entries.closed:
-            return
-        entries.close()
-        if self._node.failure is None:
-            warnings.warn(f"{self!r} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
-        self._dict = None
+        return self._next(timeout)
 
     def __repr__(self) -> str:
-        closed = ", closed" if self._entries.closed else ""
-        return f"<Following of {brief(self._entries.prefix)} after {self._entries.after}{closed}>"
+        closed = ", closed" if self._reader.closed else ""
+        return f"<Following of {brief(self._reader.prefix)} after {self._reader.after}{closed}>"
 
 
 class Streams(Internals[K, V]):

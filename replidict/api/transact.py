@@ -7,26 +7,23 @@ from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, S
 from contextlib import contextmanager
 from decimal import Decimal
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from replidict.api.coordination import fence_of
 from replidict.api.internals import Internals, K, V
 from replidict.api.locks import Held, Patience, acquire_steps, make_waits, withdraw
 from replidict.api.transaction import (
-    Commit,
     Transaction,
-    abandon,
     check_page,
     committing,
     conflict,
     has_writes,
-    reads_of,
 )
 from replidict.errors import TransactionConflict, brief
 from replidict.machine.codec import value_of
 from replidict.machine.coordination import EXCLUSIVE
 from replidict.node.arguments import check_has_run, check_plain, warn_of_pattern
-from replidict.node.calls import make_current, rounded
+from replidict.node.calls import Returned, make_current, rounded
 from replidict.node.coordination import Wanted
 from replidict.node.local_node import LocalNode
 from replidict.node.reads import Changed, keys_in_order, pairs_in_order
@@ -66,8 +63,8 @@ ROUNDS = 3
 """After a process has acquired a lock, each of its waiting transactions may take this many turns on average. Then the
 process must release the lock. More turns save messages, because passing the lock on within a process needs none."""
 
-WHOLE = "transact"
-"""The name of the lock for transactions that depend on the whole dict."""
+WHOLE = "replidict.transact"
+"""The name of the lock for transactions that depend on the whole dict. Programs may have a lock named "transact"."""
 
 
 def lock_of(key: Hashable) -> str:
@@ -81,7 +78,7 @@ class Body:
     data, the error is suppressed and kept in `error`."""
 
     def __init__(self, t: Transaction[Any, Any]) -> None:
-        self._t, self._reads = t, reads_of(t)
+        self._t, self._reads = t, t._reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""
 
@@ -113,7 +110,7 @@ class Body:
     ) -> bool:
         # `GeneratorExit` is not an error of the body: the block was garbage-collected before it ended.
         if error is not None and not isinstance(error, GeneratorExit):
-            abandon(self._t)
+            self._t._over = True
         if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.stale())):
             return False
         self.error = error
@@ -132,6 +129,8 @@ class Line:
         self.waiting: deque[Attempts] = deque()
         self.held: Held | None = None
         """The lock, or None if this process does not hold it."""
+        self.asking = False
+        """Whether the transaction at the front is waiting for another process to release the lock."""
         self.turns = 0
         """The number of turns left before this process must release the lock."""
 
@@ -226,13 +225,17 @@ class Attempts:
             left = until - self._clock()
             if left <= 0:
                 return False
-            if not (yield min(left, LOCK_TTL)) and left > LOCK_TTL and first in line.waiting:
+            asking, rang = line.asking, (yield min(left, LOCK_TTL))
+            if not (rang or asking or line.asking) and left > LOCK_TTL and first in line.waiting:
                 line.waiting.remove(first)  # the thread of `first` is stuck or was interrupted
         if line.held is None:
             wanted = Wanted(name, LOCK_TTL, False, EXCLUSIVE, "")
-            line.held = yield from acquire_steps(
-                self._node, None, wanted, max(until - self._clock(), 0.0), True, self.ring
-            )
+            seconds = max(until - self._clock(), 0.0)
+            line.asking = True
+            try:
+                line.held = yield from acquire_steps(self._node, None, wanted, seconds, True, self.ring)
+            finally:
+                line.asking = False
             line.turns = ROUNDS * len(line.waiting)
         return line.held is not None
 
@@ -262,9 +265,6 @@ class Attempts:
 # -- transact ---------------------------------------------------------------------------------------------------------
 #
 # The methods `transaction`, `transact`, `increment` and `scan` of `ReplicatedDict`.
-
-
-Returned = TypeVar("Returned")
 
 
 class Transactions(Internals[K, V]):
@@ -483,8 +483,3 @@ def texts_in_order(d: Transactions[Any, Any], prefix: str, after: str | None, li
     under = d._prefix
     found = keys_in_order(d._host.node.machine, under + prefix, None if after is None else under + after, limit)[0]
     return [key[len(under) :] for key in found] if under else found
-
-
-def commit_on(d: Transactions[Any, Any]) -> Commit:
-    """Return an empty `Commit` for a dict. Unlike a `Transaction`, it does not read this node's copy."""
-    return Commit(d._host.node, d._codec, d._options, d._prefix)

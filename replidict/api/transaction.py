@@ -15,12 +15,12 @@ from collections.abc import (
     Sequence,
 )
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Never, TypeGuard, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, Unpack, overload
 
 from typing_extensions import override
 
-from replidict.api.coordination import GrantedLease, fence_of, modifiers_of, with_options
-from replidict.api.internals import Unpicklable
+from replidict.api.coordination import StoreOptions, fence_of, modifiers_of, with_options
+from replidict.api.internals import K, Unpicklable, V
 from replidict.api.locks import Held
 from replidict.api.views import Items, Keys, Values
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
@@ -38,14 +38,14 @@ from replidict.node.arguments import (
     ttl_of,
     warn_of_options,
 )
-from replidict.node.calls import Prepared, Steps, run
+from replidict.node.calls import Prepared, Steps
 from replidict.node.local_node import LocalNode
-from replidict.node.operations import added, fenced, increment_of, with_sums, write_if_unchanged
+from replidict.node.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
 from replidict.node.reads import ReadSet
 from replidict.options import Options
 
 if TYPE_CHECKING:
-    from _typeshed import SupportsKeysAndGetItem
+    from replidict.api.writing import Pairs
 
 
 # -- transaction writes -----------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ class Commit:
     def _encoded(self, key: Hashable) -> bytes:
         return encoded_key(key_under(self._prefix, key) if self._prefix else key, self._options)
 
-    def send(self, seconds: float, fence: Held | None = None) -> int:
+    def steps(self, seconds: float, fence: Held | None = None) -> Steps[int]:
         """Send the command and wait up to `seconds` for its result. If `fence` is given, the command is applied only if
         that lock is still held.
 
@@ -172,10 +172,6 @@ class Commit:
         a value can't be incremented, `EncodingError` if the command is too large, or an error that any write can raise.
         If the error is `OutcomeUnknown`, the writes may have been applied. After any other error, nothing was written.
         """
-        return run(self._node, self.steps(seconds, fence))
-
-    def steps(self, seconds: float, fence: Held | None) -> Steps[int]:
-        """Do what `send` does, but as a generator, which the blocking and the asyncio API can both run."""
         asked, size = self.operation()
         if isinstance(self._codec, FaithfulCodec) or not any(isinstance(write, cmd.Increment) for write in self.writes):
             found = yield Prepared(fenced(asked, fence_of(fence, self._node)), size), seconds
@@ -250,10 +246,7 @@ def conflict(
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 D = TypeVar("D")
-Read = TypeVar("Read")
 
 _ABSENT: Any = object()
 
@@ -410,10 +403,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    @with_options
-    def set(
-        self, key: K, value: V, *, ttl: float | None = None, lease: GrantedLease | None = None, **unknown: Never
-    ) -> None:
+    @with_options(StoreOptions)
+    def set(self, key: K, value: V, **options: Unpack[StoreOptions]) -> None:
         """Store a value when the transaction is applied.
 
         Args:
@@ -427,10 +418,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ValueError: `ttl` is not a positive number, or `lease` is not a lease.
             ReplidictError: The transaction has ended.
         """
+        self._store(key, value, modifiers_of(None, options, StoreOptions))
+
+    def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
         data = encoded_value(value, self._codec, self._options)
-        put = cmd.Put(self._reads.encoded(key), data)
-        plain = ttl is None and lease is None and not unknown
-        self._write(key, put if plain else modifiers_of(None, ttl, lease, None, unknown).expiring(put), data)
+        self._write(key, modifiers.expiring(cmd.Put(self._reads.encoded(key), data)), data)
 
     def _write(self, key: Hashable, operation: cmd.Put | cmd.Increment | cmd.Expiring, data: bytes) -> None:
         if self._over:
@@ -439,7 +431,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     @override
     def __setitem__(self, key: K, value: V) -> None:
-        self.set(key, value)
+        self._store(key, value, PLAIN)
 
     @override
     def __delitem__(self, key: K) -> None:
@@ -534,13 +526,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         warn_of_options(values)
         self.set_many(chain[Any](pairs_of(other), values.items()))
 
-    def set_many(
-        self,
-        pairs: SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]],
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-    ) -> None:
+    @with_options(StoreOptions)
+    def set_many(self, pairs: Pairs[K, V], **options: Unpack[StoreOptions]) -> None:
         """Store many values with the options of `set`: see `ReplicatedDict.set_many`.
 
         Args:
@@ -558,9 +545,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ...     t.delete_many(["session/8", "session/9"])
             1
         """
+        modifiers = modifiers_of(None, options, StoreOptions)
         for key, value in pairs_of(pairs):
             try:
-                self.set(key, value, ttl=ttl, lease=lease)
+                self._store(key, value, modifiers)
             except EncodingError as error:
                 raise at_key(key, error) from error
 
@@ -619,11 +607,6 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return total
 
 
-def reads_of(t: Transaction[Any, Any]) -> ReadSet:
-    """Return the record of what a transaction has read."""
-    return t._reads
-
-
 def finishing(t: Transaction[Any, Any], node: LocalNode, job: cmd.FinishJob) -> None:
     """Make a transaction remove a job from its queue when it commits. `node` is the node from which the job was taken.
     Raises `ReplidictError` if the transaction has ended, or if it belongs to another node."""
@@ -636,16 +619,6 @@ def finishing(t: Transaction[Any, Any], node: LocalNode, job: cmd.FinishJob) -> 
 def has_writes(t: Transaction[Any, Any]) -> bool:
     """Whether a transaction has anything to commit."""
     return bool(t._own or t._jobs or t._cleared)
-
-
-def has_ended(t: Transaction[Any, Any]) -> bool:
-    """Whether a transaction has committed or failed."""
-    return t._over
-
-
-def abandon(t: Transaction[Any, Any]) -> None:
-    """End a transaction whose body has raised an error."""
-    t._over = True
 
 
 def prepared(t: Transaction[Any, Any]) -> Commit:
@@ -665,7 +638,7 @@ def committing(
 ) -> Steps[None]:
     """Commit a transaction whose body has ended. Before the command is sent, `before` is called with the keys that the
     transaction has read. Raises `TransactionConflict` if something that it read has changed, or any error that
-    `Commit.send` raises."""
+    `Commit.steps` raises."""
     t._over = True
     if t._reads.changed is not None or (has_writes(t) and t._reads.stale()):
         raise conflict(t._reads.changed or [])

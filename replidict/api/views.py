@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Reversible, ValuesView
 from itertools import islice
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
 
 from typing_extensions import override
 
@@ -46,6 +46,14 @@ class Versioned(_Versioned[V]):
         return f"{type(self).__name__}(value={self.value!r}, revision={self.revision}{ttl})"
 
 
+class ReadOptions(TypedDict, total=False):
+    """The options of `get`."""
+
+    linearizable: bool
+    max_staleness: float | None
+    timeout: float | None
+
+
 class Keys(KeysView[K]):
     """A view of the keys of a dict or a transaction."""
 
@@ -64,8 +72,7 @@ class Items(ItemsView[K, V]):
 
     def __init__(self, mapping: Mapping[K, V], moment: Moment, decode: Decode) -> None:
         super().__init__(mapping)
-        self._moment = moment
-        self._decode = decode
+        self._moment, self._decode = moment, decode
 
     @override
     def __contains__(self, item: object) -> bool:
@@ -89,8 +96,7 @@ class Values(ValuesView[V]):
 
     def __init__(self, mapping: Mapping[Any, V], moment: Moment, decode: Decode) -> None:
         super().__init__(mapping)
-        self._moment = moment
-        self._decode = decode
+        self._moment, self._decode = moment, decode
 
     @override
     def __iter__(self) -> Iterator[V]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Collection, Hashable
-from types import TracebackType
-from typing import Any, Final, Generic, Literal, NamedTuple, Self, TypeAlias
+from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar
+
+from typing_extensions import override
 
 from replidict.api.internals import Internals, K, Unpicklable, V
 from replidict.api.locks import Patience
@@ -28,6 +29,8 @@ from replidict.threads import in_node_thread
 # 2. The state for a snapshot is copied between two steps of the node. The watch then continues with the first change
 #    after the snapshot, so no change is missed or reported twice.
 
+
+Given = TypeVar("Given")
 
 _State: TypeAlias = Collection[tuple[Hashable, Item]]
 
@@ -76,8 +79,86 @@ class Change(NamedTuple, Generic[K, V]):
     events: tuple[Event[K, V], ...]
 
 
-class ChangeReader(Generic[K, V]):
-    """Reads the changes for one watch. Not thread-safe, except for `close`."""
+class Reader(Generic[Given]):
+    """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `close`."""
+
+    kind: ClassVar[str]
+    """What the program calls an object that uses this reader."""
+
+    _cursor: Cursor
+
+    def __init__(self, d: Internals[Any, Any]) -> None:
+        """Raises the error that stopped the node, if it has stopped."""
+        self._node, self._decode = d._host.node, d._decode
+        if self._node.failure is not None:
+            raise_copy(self._node.failure)
+        self._ahead = False
+        """Whether the reader is to continue after a position that this cluster has never reached."""
+
+    def _doubt(self, after: int, newest: Callable[[], int], wake: Callable[[], object]) -> None:
+        """Set `_ahead` if `after` is higher than the number that `newest` returns.
+
+        This node may simply lag behind the others, so `confirm` checks this once the node is up to date.
+        """
+
+        def ahead() -> None:
+            self._ahead = True
+            wake()
+
+        if after > newest():
+            confirm(self._node.reads, lambda: after > newest(), ahead)
+
+    def _begin(self, interest: Interest, wake: Callable[[], object]) -> None:
+        """Begin with the next change. `wake` is called when there may be something to read. Any thread may call it, and
+        it must not block or raise."""
+        history = self._node.history
+        while True:
+            try:
+                self._cursor = Cursor(history, interest, wake, history.newest)
+                return
+            except HistoryLost:
+                pass  # the history has already dropped changes after `newest`: try again
+
+    @property
+    def position(self) -> int:
+        """The revision or number after which another reader could continue."""
+        raise NotImplementedError
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._cursor.closed
+
+    @property
+    def inherited(self) -> bool:
+        """Whether the process that this one was forked from created this reader."""
+        return self._cursor.inherited
+
+    def close(self) -> None:
+        """Close the reader, and call `wake` one last time. Idempotent, thread-safe, and allowed in signal handlers and
+        finalizers."""
+        self._cursor.close()
+
+    def take(self) -> Given | None:
+        """Return what comes next, or None if there is nothing yet. Raises the same errors as `Watch.next`."""
+        if self.inherited:
+            raise ClosedError(
+                f"this {self.kind} belongs to the process that this one was forked from: open another one here"
+            )
+        if self.closed:
+            raise ClosedError(f"this {self.kind} is closed: to continue, open another one with after={self.position}")
+        if self._node.failure is not None:
+            raise_copy(self._node.failure)
+        return self._take()
+
+    def _take(self) -> Given | None:
+        raise NotImplementedError
+
+
+class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
+    """Reads the changes for one watch."""
+
+    kind = "watch"
 
     def __init__(
         self,
@@ -97,74 +178,34 @@ class ChangeReader(Generic[K, V]):
         if snapshot and after is not None:
             raise ValueError("watch() begins with a snapshot or after= a revision, not both")
         interest, self.what = _interest_in(d, key, prefix)
-        node = d._host.node
         if after is not None:
             after = number_of(after, "after", "a revision, as `Watch.revision` and `set` return it")
-        if node.failure is not None:
-            raise_copy(node.failure)
-        self._node, self._decode, self._interest, self._resync = node, d._decode, interest, resync
-        self._under = d._prefix
+        super().__init__(d)
+        self._interest, self._resync, self._under = interest, resync, d._prefix
         self.wants_state = snapshot
         """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
         self._state: tuple[int, _State] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the next snapshot, or None if no snapshot is needed."""
-        self._ahead = False
-        """Whether `after` is higher than all revisions of this cluster, so it must come from another cluster."""
-        history = node.history
-        if after is not None and after > node.machine.revision:
-            # This node may simply lag behind the others, so `confirm` checks again once this node is up to date.
-
-            def ahead() -> None:
-                self._ahead = True
-                wake()
-
-            confirm(node.reads, lambda: after > node.machine.revision, ahead)
         if after is not None:
+            self._doubt(after, lambda: self._node.machine.revision, wake)
             try:
-                self._cursor = Cursor(history, interest, wake, after)
+                self._cursor = Cursor(self._node.history, interest, wake, after)
                 return
             except HistoryLost:
                 if not resync:
                     raise
                 self.wants_state, self._read_up_to = True, after
-        while True:
-            try:
-                self._cursor = Cursor(history, interest, wake, history.newest)
-                return
-            except HistoryLost:
-                pass  # the history has advanced in the meantime
+        self._begin(interest, wake)
 
     @property
-    def revision(self) -> int:
+    def position(self) -> int:
         """The revision up to which `take` has returned all changes."""
         read_up_to = self._read_up_to
         return self._cursor.revision if read_up_to is None else read_up_to
 
-    @property
-    def closed(self) -> bool:
-        """Whether the watch is closed."""
-        return self._cursor.closed
-
-    @property
-    def inherited(self) -> bool:
-        """Whether the watch was opened by the process that this one was forked from."""
-        return self._cursor.inherited
-
-    def close(self) -> None:
-        """Close the watch. Idempotent, thread-safe, and allowed in signal handlers and finalizers."""
-        self._cursor.close()
-
-    def take(self) -> Change[K, V] | None:
-        """Return the next change, or None if there is none yet. Also returns None if a snapshot is needed (see
-        `wants_state`). Raises the same errors as `Watch.next`."""
-        if self._cursor.inherited:
-            raise ClosedError("this watch belongs to the process that this one was forked from: open another one here")
-        if self._cursor.closed:
-            raise ClosedError("this watch is closed: to continue, open another one with after= its revision")
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+    def _take(self) -> Change[K, V] | None:
         found: Found | None = None
         if self._state is None and not self.wants_state:
             try:
@@ -252,14 +293,88 @@ def _interest_in(d: Internals[Any, Any], key: Any, prefix: str | None) -> tuple[
 # 2. `close` and the wake-up callback may run in a signal handler or a finalizer, so they never wait for a lock.
 
 
-class OpenWatch(Unpicklable, Generic[K, V]):
+class OpenIterator(Unpicklable, Generic[Given]):
+    """The base class of `Watch` and `Following`, and of their asyncio counterparts."""
+
+    _reader: Reader[Given]
+
+    def __init__(self, d: Internals[Any, Any]) -> None:
+        self._node = d._host.node
+        self._dict: object = d
+        """Keeps the dict open until `close` is called."""
+
+    def close(self) -> None:
+        """Stop reading. A loop over this object ends, even if it is waiting. `next` then raises `ClosedError`.
+
+        Thread-safe and idempotent.
+        """
+        self._reader.close()
+        self._dict = None
+
+
+class BlockingIterator(OpenIterator[Given]):
+    """The base class of `Watch` and `Following`."""
+
+    def __init__(self, d: Internals[Any, Any]) -> None:
+        super().__init__(d)
+        self._patience = Patience()
+
+    def _next(self, timeout: float | None) -> Given | None:
+        """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
+        deadline = None if timeout is None else self._node.clock() + seconds_of(timeout, "timeout")
+        waited = False
+        while True:
+            found = self._reader.take()
+            if found is not None or waited:
+                return found
+            waited = not self._wait(None if deadline is None else max(deadline - self._node.clock(), 0.0))
+
+    def _wait(self, seconds: float | None) -> bool:
+        """Wait until there may be something to read. Returns False if that takes longer than `seconds`."""
+        if seconds != 0 and in_node_thread():
+            raise waits_for_itself(ReplidictError, "there is nothing to read yet, and this call did not wait")
+        return self._patience.wait(self._node, seconds)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Given:
+        try:
+            found = self._next(None)
+        except ClosedError:
+            if self._reader.closed and not self._reader.inherited:
+                raise StopIteration from None
+            raise
+        assert found is not None, "without a timeout, `_next` waits until there is something to read"
+        return found
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        reader: Reader[Given] | None = getattr(self, "_reader", None)  # missing if `__init__` raised
+        if reader is None or reader.closed:
+            return
+        described = repr(self)
+        reader.close()
+        try:
+            if self._node.failure is None:
+                warnings.warn(f"{described} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
+        finally:
+            # The warning may have been recorded (`warnings.catch_warnings(record=True)`) together with a reference to
+            # this object. That reference must not keep the dict open.
+            self._dict = None
+
+
+class OpenWatch(OpenIterator[Change[K, V]], Generic[K, V]):
     """The base class of `Watch` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call watch(after=...) with this one's `revision`"
 
-    _changes: ChangeReader[K, V]
-    _dict: object
-    """Keeps the dict open until the watch is closed."""
+    _reader: ChangeReader[K, V]
 
     @property
     def revision(self) -> int:
@@ -267,23 +382,13 @@ class OpenWatch(Unpicklable, Generic[K, V]):
 
         To continue from there with another watch, pass this revision to `watch` as `after=`.
         """
-        return self._changes.revision
-
-    def close(self) -> None:
-        """Close the watch. A loop over the watch ends, even if it is waiting for a change. `next` raises `ClosedError`.
-
-        Thread-safe and idempotent.
-        """
-        self._changes.close()
-        self._dict = None
+        return self._reader.position
 
     def __repr__(self) -> str:
-        return (
-            f"<Watch of {self._changes.what} at revision {self.revision}{', closed' if self._changes.closed else ''}>"
-        )
+        return f"<Watch of {self._reader.what} at revision {self.revision}{', closed' if self._reader.closed else ''}>"
 
 
-class Watch(OpenWatch[K, V]):
+class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
     """An iterator over the changes to a dict; `ReplicatedDict.watch` opens it.
 
     Not thread-safe, except for `close`. A watch that is used in a `with` statement is closed at the end of the block.
@@ -306,17 +411,14 @@ class Watch(OpenWatch[K, V]):
         self, d: Internals[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
         """See `ReplicatedDict.watch`."""
-        self._dict, self._node, self._patience = d, d._host.node, Patience()
-        self._changes = ChangeReader(d, key, prefix, after, snapshot, resync, self._patience.ring)
+        super().__init__(d)
+        self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._patience.ring)
         try:
-            self._look()
+            if self._reader.wants_state:
+                self._wait(None)
         except BaseException:
-            self._changes.close()
+            self._reader.close()
             raise
-
-    def _look(self) -> None:
-        if self._changes.wants_state:
-            self._node.look(self._changes.look)
 
     def next(self, timeout: float | None = None) -> Change[K, V] | None:
         """Wait for the next change.
@@ -335,54 +437,14 @@ class Watch(OpenWatch[K, V]):
             DecodingError: This machine can't decode a value; the next call tries the same change again.
             ValueError: `timeout` is not a valid number of seconds.
         """
-        deadline = None if timeout is None else self._node.clock() + seconds_of(timeout, "timeout")
-        waited = False
-        while True:
-            change = self._changes.take()
-            if change is None and self._changes.wants_state:
-                self._look()
-                change = self._changes.take()
-            if change is not None or waited:
-                return change
-            left = None if deadline is None else max(deadline - self._node.clock(), 0.0)
-            if left != 0 and in_node_thread():
-                raise waits_for_itself(ReplidictError, "there is no change yet, and this call did not wait for one")
-            waited = not self._patience.wait(self._node, left)
+        return self._next(timeout)
 
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Change[K, V]:
-        try:
-            change = self.next()
-        except ClosedError:
-            if self._changes.closed and not self._changes.inherited:
-                raise StopIteration from None
-            raise
-        assert change is not None, "without a timeout, `next` waits until there is a change"
-        return change
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def __del__(self) -> None:
-        changes: ChangeReader[K, V] | None = getattr(self, "_changes", None)  # missing if `__init__` raised
-        if changes is None or changes.closed:
-            return
-        described = repr(self)
-        changes.close()
-        try:
-            if self._node.failure is None:
-                warnings.warn(f"{described} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
-        finally:
-            # The warning may have been recorded (`warnings.catch_warnings(record=True)`) together with a reference to
-            # this watch. That reference must not keep the dict open.
-            self._dict = None
+    @override
+    def _wait(self, seconds: float | None) -> bool:
+        if not self._reader.wants_state:
+            return super()._wait(seconds)
+        self._node.look(self._reader.look)
+        return True
 
 
 class Watching(Internals[K, V]):

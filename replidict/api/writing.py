@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, MutableMapping
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Never, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, Unpack, overload
 
 from typing_extensions import override
 
-from replidict.api.coordination import GrantedLease, modifiers_of, with_options
+from replidict.api.coordination import SubmitOptions, WriteOptions, checked, modifiers_of, with_options
 from replidict.api.internals import Internals, K, V
-from replidict.api.locks import Held
 from replidict.node.arguments import warn_of_options
 from replidict.node.calls import write
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
+
+    Pairs: TypeAlias = SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]]
 
 D = TypeVar("D")
 
@@ -30,18 +31,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
     node has applied it.
     """
 
-    @with_options
-    def set(
-        self,
-        key: K,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> int:
+    @with_options(WriteOptions)
+    def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
         """Store a value.
 
         Args:
@@ -63,8 +54,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             LockLost: The lock given as `fence` is no longer held; nothing was changed.
             LeaseLost: The lease has ended; nothing was changed.
             NotCommitted: The write was not applied and never will be; it is safe to try again.
-            OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; read the
-                value before calling again.
+            OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; to find out,
+                read the value with `linearizable=True` from this dict, before you close it.
             ClosedError: The dict is closed.
             StorageError: The node has stopped because its disk failed.
 
@@ -74,20 +65,12 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> d.set("session/7", {"user": "alice"}, ttl=60)
             2
         """
-        operation, size = self._operations.put(key, value, modifiers_of(self, ttl, lease, fence, unknown))
-        return write(self._host.bare_node, operation, size, self._seconds(timeout))  # type: ignore[return-value]
+        modifiers, seconds = checked(self, options)
+        operation, size = self._operations.put(key, value, modifiers)
+        return write(self._host.bare_node, operation, size, seconds)  # type: ignore[return-value]
 
-    @with_options
-    def submit(
-        self,
-        key: K,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        **unknown: Never,
-    ) -> Future[int]:
+    @with_options(SubmitOptions)
+    def submit(self, key: K, value: V, **options: Unpack[SubmitOptions]) -> Future[int]:
         """Store a value without waiting, so that one thread can have many writes in flight.
 
         The writes of one thread are applied in the order of its calls. `Future.cancel` has no effect. The futures'
@@ -114,21 +97,11 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> [future.result() for future in futures]
             [1, 2, 3]
         """
-        operation, size = self._operations.put(key, value, modifiers_of(self, ttl, lease, fence, unknown))
+        operation, size = self._operations.put(key, value, modifiers_of(self, options, SubmitOptions))
         return self._host.futures.submit(operation, size, self._timeout, self)
 
-    @with_options
-    def add(
-        self,
-        key: K,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the key is absent.
 
         Args:
@@ -150,23 +123,10 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> d.add("owner", "node 1"), d.add("owner", "node 2")
             (True, False)
         """
-        return self._run(
-            self._operations.add(key, value, modifiers_of(self, ttl, lease, fence, unknown), self._seconds(timeout))
-        )
+        return self._run(self._operations.add(key, value, *checked(self, options)))
 
-    @with_options
-    def compare_and_set(
-        self,
-        key: K,
-        expected: V,
-        value: V,
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the current value equals `expected`.
 
         Use this method to update a value that other callers may change at the same time: read the value, compute the
@@ -195,26 +155,10 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> d.compare_and_set("state", "new", "done"), d.compare_and_set("state", "new", "failed")
             (True, False)
         """
-        seconds = self._seconds(timeout)
-        return self._run(
-            self._operations.compare_and_set(
-                key, expected, value, modifiers_of(self, ttl, lease, fence, unknown), seconds
-            )
-        )
+        return self._run(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
 
-    @with_options
-    def replace(
-        self,
-        key: K,
-        value: V,
-        *,
-        revision: int,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> bool:
+    @with_options(WriteOptions)
+    def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
         """Store a value only if the current value was written at `revision`.
 
         Args:
@@ -241,11 +185,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> d.replace("config", {}, revision=revision)  # it has been written since
             False
         """
-        return self._run(
-            self._operations.replace(
-                key, value, revision, modifiers_of(self, ttl, lease, fence, unknown), self._seconds(timeout)
-            )
-        )
+        return self._run(self._operations.replace(key, value, revision, *checked(self, options)))
 
     # -- the methods of `dict` -------------------------------------------------------------------------------------
 
@@ -372,13 +312,9 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
         self._run(self._operations.clear(self._seconds(timeout)))
 
     @overload
-    def update(self, other: SupportsKeysAndGetItem[K, V], /) -> None: ...
+    def update(self, other: Pairs[K, V], /) -> None: ...
     @overload
-    def update(self: Writing[str, V], other: SupportsKeysAndGetItem[str, V], /, **values: V) -> None: ...
-    @overload
-    def update(self, other: Iterable[tuple[K, V]], /) -> None: ...
-    @overload
-    def update(self: Writing[str, V], other: Iterable[tuple[str, V]], /, **values: V) -> None: ...
+    def update(self: Writing[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
     @overload
     def update(self: Writing[str, V], **values: V) -> None: ...
     @override  # type: ignore[misc]  # mypy assumes that `values` may contain the name of a positional-only argument
@@ -394,7 +330,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
                 are stored like other keys, and a `UserWarning` is issued. Use `set_many` to pass options.
 
         Raises:
-            OutcomeUnknown: As for `set`. If the command was split, the message says how many entries are known to have
+            OutcomeUnknown, DiskFull: As for `set`. If the command was split, the message says how many entries have
                 been stored.
             EncodingError, NotCommitted, ClosedError, StorageError: As for `set`.
 
@@ -406,17 +342,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
         warn_of_options(values)
         self._run(self._operations.update(other, values, self._timeout))
 
-    @with_options
-    def set_many(
-        self,
-        pairs: SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]],
-        *,
-        ttl: float | None = None,
-        lease: GrantedLease | None = None,
-        fence: Held | None = None,
-        timeout: float | None = None,
-        **unknown: Never,
-    ) -> int:
+    @with_options(WriteOptions)
+    def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
         """Store many values as one command, with the options of `set`. A large command is split, as in `update`.
 
         Args:
@@ -437,8 +364,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             >>> d.set_many({"session/7": "alice", "session/8": "bob"}, ttl=60)
             1
         """
-        modifiers = modifiers_of(self, ttl, lease, fence, unknown)
-        return self._run(self._operations.set_many(pairs, modifiers, self._seconds(timeout)))
+        return self._run(self._operations.set_many(pairs, *checked(self, options)))
 
     def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
         """Remove many keys as one command, without reading their values. A large command is split, as in `update`.

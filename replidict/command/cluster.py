@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
-import statistics
-import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
-from typing import TypeAlias
+from functools import partial
+from itertools import repeat
+from typing import NamedTuple
 
 import click
 
@@ -27,17 +26,17 @@ from replidict.command.options import (
 )
 from replidict.command.output import (
     Failure,
-    is_odd,
-    is_terminal,
     moment,
     print_facts,
     print_json,
     print_result,
     print_table,
+    progress,
     shown,
     size,
     utf8,
 )
+from replidict.errors import ReplidictError
 from replidict.machine.codec import encode, encode_key
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
@@ -156,8 +155,10 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
     The default is the voter with the most complete log.
     """
     client.request(lambda i, t: msg.TransferRequest(i, t, address), msg.DoneAnswer)
-    leader = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader or address
-    print_result(as_json, {"done": True, "leader": leader}, f"{leader} leads now.")
+    leader = address
+    with suppress(ReplidictError):  # leadership was transferred, even if the node can't say anything more
+        leader = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader or address
+    print_result(as_json, {"done": True, "leader": leader}, f"{leader or 'Another voter'} leads now.")
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------
@@ -176,14 +177,10 @@ def locks(client: Client, as_json: bool) -> None:
         print_json({"locks": [dataclasses.asdict(lock) for lock in found]})
         return
     rows = [
-        (*map(_cell, (lock.name, lock.holder, lock.info)), lock.token, moment(lock.since), lock.waiters)
+        (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, moment(lock.since), lock.waiters)
         for lock in found
     ]
     print_table(["lock", "holder", "says", "token", "since", "waiting"], rows)
-
-
-def _cell(text: str) -> str:
-    return shown(text, is_odd(text))
 
 
 @click.command("break-lock")
@@ -213,11 +210,8 @@ def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> 
 KEYS = 100
 """The number of keys that each connection cycles through."""
 
-Operation: TypeAlias = Callable[[Client, bytes], object]
 
-
-@dataclass(frozen=True)
-class Measured:
+class Measured(NamedTuple):
     """The measurements of one kind of operation."""
 
     operation: str
@@ -241,70 +235,52 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     this Python process are part of what is measured.
     """
     value = encode(bytes(size))
-    operations: dict[str, Operation] = {
-        "set": lambda client, key: client.request(lambda i, t: msg.SetRequest(i, t, key, value), msg.RevisionAnswer),
-        "get": lambda client, key: client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer),
-        "get --local": lambda client, key: client.request(
-            lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer
-        ),
+    operations: dict[str, Callable[[bytes, int, float], msg.Request]] = {
+        "set": lambda key, i, t: msg.SetRequest(i, t, key, value),
+        "get": lambda key, i, t: msg.GetRequest(i, t, key, True),
+        "get --local": lambda key, i, t: msg.GetRequest(i, t, key, False),
     }
     prefix = f"replidict-bench/{secrets.token_hex(4)}"
+    over = threading.Event()
+
+    def run(client: Client, number: int, operation: str, until: float) -> list[float]:
+        """Repeat an operation until it is time to stop, and return how long each took, in seconds."""
+        keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
+        took: list[float] = []
+        while (before := time.perf_counter()) < until and not over.is_set():
+            client.request(partial(operations[operation], keys[len(took) % KEYS]), object)
+            took.append(time.perf_counter() - before)
+        return took
+
     found = []
     with ExitStack() as stack:
         clients = [stack.enter_context(connect()) for _ in range(connections)]
         pool = stack.enter_context(ThreadPoolExecutor(connections))
-        over = threading.Event()
         plan = [(name, count) for name in operations for count in sorted({1, connections})]
         try:
-            with click.progressbar(plan, label="Bench", file=sys.stderr, hidden=not is_terminal(sys.stderr)) as bar:
-                for name, count in bar:
-                    found.append(_measure(name, operations[name], clients[:count], pool, over, prefix, seconds))
+            with progress("Bench") as show:
+                for name, count in plan:
+                    began = time.perf_counter()
+                    runs = pool.map(run, clients[:count], range(count), repeat(name), repeat(began + seconds))
+                    took = sorted(1000 * second for each in runs for second in each) or [1000 * seconds]
+                    per_second = len(took) / (time.perf_counter() - began)
+                    p50, p99 = took[len(took) // 2], took[len(took) * 99 // 100]
+                    found.append(Measured(name, count, per_second, p50, p99, took[-1]))
+                    show(len(found) / len(plan))
         finally:
             over.set()
             pool.shutdown()  # wait for the threads, because each may still be writing a key
             _remove(clients[0], prefix)
     if as_json:
-        print_json(
-            {"node": clients[0].address, "seconds": seconds, "size": size, "results": [asdict(m) for m in found]}
-        )
+        results = [each._asdict() for each in found]
+        print_json({"node": clients[0].address, "seconds": seconds, "size": size, "results": results})
         return
-    rows = [
-        (m.operation, m.connections, round(m.per_second), *(f"{ms:.2f}" for ms in (m.p50_ms, m.p99_ms, m.longest_ms)))
-        for m in found
-    ]
+    rows = [(*each[:2], round(each.per_second), *(f"{ms:.2f}" for ms in each[3:])) for each in found]
     click.echo(f"{clients[0].address}, values of {size} bytes, {seconds:g} s each, milliseconds as seen from here")
     print_table(["operation", "connections", "per second", "p50", "p99", "longest"], rows)
 
 
-def _measure(
-    name: str,
-    operation: Operation,
-    clients: list[Client],
-    pool: ThreadPoolExecutor,
-    over: threading.Event,
-    prefix: str,
-    seconds: float,
-) -> Measured:
-    began = time.monotonic()
-    until = began + seconds
-
-    def run(number: int) -> list[float]:
-        keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
-        took: list[float] = []
-        while (before := time.perf_counter()) and time.monotonic() < until and not over.is_set():
-            operation(clients[number], keys[len(took) % KEYS])
-            took.append(time.perf_counter() - before)
-        return took
-
-    took = sorted(second for each in pool.map(run, range(len(clients))) for second in each) or [seconds]
-    lasted = time.monotonic() - began
-    cuts = statistics.quantiles(took, n=100) if len(took) > 1 else took * 99
-    return Measured(
-        name, len(clients), len(took) / lasted, 1000 * statistics.median(took), 1000 * cuts[98], 1000 * took[-1]
-    )
-
-
 def _remove(client: Client, prefix: str) -> None:
-    listed = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, None, msg.PAGE_MAX, True))
-    for key in [key for part in listed if isinstance(part, msg.KeysAnswer) for key in part.keys]:
+    listed = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, None, msg.PAGE_MAX, True), msg.KeysAnswer)
+    for key in [key for part in listed for key in part.keys]:
         client.request(lambda i, t: msg.DeleteRequest(i, t, key), msg.ConditionAnswer)  # noqa: B023 -- done before the next key

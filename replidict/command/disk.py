@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 import msgspec
 
 from replidict.client import Client
-from replidict.command.options import as_json_option, asking, hint_without_leader
+from replidict.command.options import PATH, as_json_option, asking, hint_without_leader
 from replidict.command.output import (
     Failure,
     age,
-    errors_as_messages,
-    is_terminal,
     print_facts,
     print_json,
     print_result,
     print_table,
+    progress,
     shortened,
     size,
 )
@@ -34,10 +33,12 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.security import member_of
 from replidict.storage import schema
-from replidict.storage.directory import new_file, sync
+from replidict.storage.directory import RESERVE, new_file, private, spare_reserve, sync
 from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
 from replidict.storage.snapshot import Snapshot, check
 from replidict.storage.snapshot import restore as restore_backup
+
+T = TypeVar("T")
 
 # -- log entries ------------------------------------------------------------------------------------------------------
 #
@@ -47,12 +48,44 @@ from replidict.storage.snapshot import restore as restore_backup
 SHOWN = 3
 """At most this many writes are shown for each log entry, and at most this many keys for each write."""
 
+_WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
+    cmd.Acquire: "acquire {name} for {holder}",
+    cmd.Add: "add {key} = {value}",
+    cmd.AdoptEntries: "adopt the entries under {prefix}",
+    cmd.Append: "append to {prefix} {value}",
+    cmd.BreakLock: "break_lock {name} of token {token}",
+    cmd.Clear: "clear",
+    cmd.CompareAndSet: "compare_and_set {key} from {expected} = {value}",
+    cmd.Delete: "delete {key}",
+    cmd.DeletePrefix: "clear {prefix}",
+    cmd.EndLeases: "end leases {leases}",
+    cmd.Expire: "expire {key} in {ttl_ms}",
+    cmd.FinishJob: "finish the job {key} of request {request}",
+    cmd.GiveBackJob: "give back the job of request {request}",
+    cmd.Increment: "increment {key} by {by}",
+    cmd.IncrementExpiring: "increment {key} by {by}, for {ttl_ms} if new",
+    cmd.OpenLease: "lease {lease} for {ttl_ms}",
+    cmd.Pop: "pop {key}",
+    cmd.PopItem: "popitem",
+    cmd.Put: "set {key} = {value}",
+    cmd.PutJob: "put into {prefix} {value}",
+    cmd.ReleaseLock: "release {name} of request {request}",
+    cmd.Remove: "pop {key} if at revision {revision}",
+    cmd.RenewLeases: "renew leases {leases}",
+    cmd.Replace: "replace {key} = {value} if at revision {revision}",
+    cmd.Rewrite: "rewrite {key} = {value}",
+    cmd.SetDefault: "setdefault {key} = {value}",
+    cmd.Take: "pop {key}",
+    cmd.TakeJob: "take a job of {prefix} for request {request}",
+}
+"""Describes each operation with the names of its fields."""
+
 
 def described(command: bytes) -> str:
     """Describe the encoded command of a log entry in words."""
     try:
         said = cmd.decode(command)
-    except cmd.UnknownCommand:
+    except ValueError:
         return "a command unknown to this release: upgrade replidict"
     match said:
         case cmd.NoOp():
@@ -60,9 +93,7 @@ def described(command: bytes) -> str:
         case cmd.OpenSession():
             return "a session begins"
         case cmd.Batch(operations=operations):
-            words = [_operation(operation) for operation in operations[:SHOWN]]
-            more = len(operations) - len(words)
-            return "; ".join(words) + (f"; and {more} more" if more else "") if words else "no writes"
+            return _some(operations, _operation, "; ") or "no writes"
         case cmd.Configuration(voters=voters, learners=learners):
             return f"voters {' '.join(voters)}" + (f", learners {' '.join(learners)}" if learners else "")
         case cmd.RaiseLevel(level=level):
@@ -74,89 +105,43 @@ def described(command: bytes) -> str:
 def _operation(operation: cmd.Operation | cmd.Write) -> str:
     match operation:
         case cmd.Update(items=items):
-            first = ", ".join(f"{_key(key)} = {_value(value)}" for key, value in items[:SHOWN])
-            return f"update {first}" + (f", and {len(items) - SHOWN} more" if len(items) > SHOWN else "")
+            return "update " + _some(items, lambda item: f"{_field('key', item[0])} = {_field('value', item[1])}")
         case cmd.Remove(last=True):
-            return f"popitem {_key(operation.key)} if at revision {operation.revision}"
+            return f"popitem {_field('key', operation.key)} if at revision {operation.revision}"
         case cmd.Take(key=None):
             return "popitem"
+        case cmd.Expire(ttl_ms=None):
+            return f"expire {_field('key', operation.key)} never"
         case cmd.Expiring(operation=inner, ttl_ms=ttl_ms, lease=lease):
-            for_how_long = "" if ttl_ms is None else f" for {ttl_ms / 1000:g} s"
+            for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
             return _operation(inner) + for_how_long + ("" if lease is None else f" with lease {lease}")
         case cmd.Fenced(name=name, token=token, operation=inner):
             return f"{_operation(inner)} if {literal(name)} is held with token {token}"
-        case cmd.Expire(key=key, ttl_ms=ttl_ms):
-            return f"expire {_key(key)} " + ("never" if ttl_ms is None else f"in {ttl_ms / 1000:g} s")
-        case cmd.OpenLease(lease=lease, ttl_ms=ttl_ms):
-            return f"lease {lease} for {ttl_ms / 1000:g} s"
-        case cmd.RenewLeases(leases=leases) | cmd.EndLeases(leases=leases):
-            verb = "renew" if isinstance(operation, cmd.RenewLeases) else "end"
-            return f"{verb} leases {' '.join(map(str, leases[:SHOWN]))}" + (" ..." if len(leases) > SHOWN else "")
-        case cmd.Acquire(name=name, holder=holder):
-            return f"acquire {literal(name)} for {shortened(holder)}"
-        case cmd.ReleaseLock(name=name, request=request):
-            return f"release {literal(name)} of request {request}"
-        case cmd.BreakLock(name=name, token=token):
-            return f"break_lock {literal(name)} of token {token}"
-        case cmd.DeletePrefix(prefix=prefix):
-            return f"clear {literal(prefix)}"
-        case cmd.Append(prefix=prefix, value=value) | cmd.PutJob(prefix=prefix, value=value):
-            return (
-                f"{'append to' if isinstance(operation, cmd.Append) else 'put into'} {literal(prefix)} {_value(value)}"
-            )
-        case cmd.TakeJob(prefix=prefix, request=request):
-            return f"take a job of {literal(prefix)} for request {request}"
-        case cmd.AdoptEntries(prefix=prefix):
-            return f"adopt the entries under {literal(prefix)}"
-        case cmd.GiveBackJob(request=request):
-            return f"give back the job of request {request}"
-        case cmd.FinishJob(key=key, request=request):
-            return f"finish the job {_key(key)} of request {request}"
-        case cmd.PopItem() | cmd.Clear():
-            return type(operation).__name__.lower()
-        case cmd.Increment(key=key, by=by):
-            ttl = f", for {operation.ttl_ms / 1000:g} s if new" if isinstance(operation, cmd.IncrementExpiring) else ""
-            return f"increment {_key(key)} by {_value(by)}{ttl}"
         case cmd.Transact(checks=checks, writes=writes, whole=whole):
-            seen = [f"{_key(key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
+            seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
             seen += [] if whole is None else [f"all at revision {whole}"]
-            text = f"transaction: {_some([_operation(write) for write in writes]) or 'no writes'}"
-            return text + (f" if {_some(seen)}" if seen else "")
-        case _:
-            names = {
-                "Put": "set",
-                "SetDefault": "setdefault",
-                "Remove": "pop",
-                "Take": "pop",
-                "CompareAndSet": "compare_and_set",
-            }
-            told = msgspec.structs.asdict(operation)
-            text = f"{names.get(type(operation).__name__, type(operation).__name__.lower())} {_key(told['key'])}"
-            if "expected" in told:
-                text += f" from {_value(told['expected'])}"
-            if "value" in told:
-                text += f" = {_value(told['value'])}"
-            return text + (f" if at revision {told['revision']}" if "revision" in told else "")
+            return f"transaction: {_some(writes, _operation) or 'no writes'}" + (
+                f" if {_some(seen, str)}" if seen else ""
+            )
+    fields = msgspec.structs.asdict(operation)
+    return _WORDS[type(operation)].format_map({name: _field(name, value) for name, value in fields.items()})
 
 
-def _some(parts: list[str]) -> str:
-    more = len(parts) - SHOWN
-    return ", ".join(parts[:SHOWN]) + (f", and {more} more" if more > 0 else "")
+def _some(items: Sequence[T], words: Callable[[T], str], between: str = ", ") -> str:
+    more = len(items) - SHOWN
+    return between.join(map(words, items[:SHOWN])) + (f"{between}and {more} more" if more > 0 else "")
 
 
-def _key(data: bytes) -> str:
-    return _literal(data, decode_key)
-
-
-def _value(data: bytes) -> str:
-    return _literal(data, DEFAULT_CODEC.decode)
-
-
-def _literal(data: bytes, decode: Any) -> str:
-    try:
-        return shortened(literal(decode(data)), 40)
-    except EncodingError:  # encoded by the program's own codec
-        return shortened(repr(data), 40)
+def _field(name: str, value: Any) -> str:
+    """Describe the value of the field `name` of an operation."""
+    if isinstance(value, bytes):
+        try:
+            return shortened(literal((decode_key if name == "key" else DEFAULT_CODEC.decode)(value)), 40)
+        except EncodingError:  # encoded by the program's own codec
+            return shortened(repr(value), 40)
+    if isinstance(value, list):
+        return _some(value, str)
+    return f"{value / 1000:g} s" if name == "ttl_ms" else shortened(literal(value))
 
 
 # -- inspect ----------------------------------------------------------------------------------------------------------
@@ -164,11 +149,8 @@ def _literal(data: bytes, decode: Any) -> str:
 # `replidict inspect`: shows and checks the data of a stopped node.
 
 
-_DIRECTORY = click.Path(path_type=Path)
-
-
 @click.command("inspect")
-@click.argument("data", type=_DIRECTORY)
+@click.argument("data", type=PATH)
 @click.option(
     "-n", "--entries", type=click.IntRange(0, NUMBER_MAX), default=0, help="Show this many of the last log entries."
 )
@@ -181,10 +163,9 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
     its cluster, or the cluster was recovered without it.
     """
     if data.is_file():
-        with errors_as_messages():
-            _show_backup(check(data), as_json)
+        _show_backup(check(data), as_json)
         return
-    with errors_as_messages(), locked(data):
+    with locked(data):
         found = inspect(data, entries)
     if as_json:
         print_json(_as_dict(found))
@@ -192,16 +173,17 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
         print_facts(_facts(found))
         if found.entries:
             click.echo()
-            rows = [(kept.index, kept.term, _is_committed(found, kept.index), described(kept.command))
-                    for kept in found.entries]  # fmt: skip
+            rows = [
+                (kept.index, kept.term, "yes" if kept.index <= found.committed else "unknown", described(kept.command))
+                for kept in found.entries
+            ]
             print_table(["index", "term", "committed", "entry"], rows)
-    with errors_as_messages():
-        if found.damage is not None:
-            raise StorageError(found.damage)
-        if found.superseded is not None:
-            raise RemovedError(f"{data} must not be opened again. {found.superseded}")
-        if found.removed:
-            raise removed(found.identity.address)
+    if found.damage is not None:
+        raise StorageError(found.damage)
+    if found.superseded is not None:
+        raise RemovedError(f"{data} must not be opened again. {found.superseded}")
+    if found.removed:
+        raise removed(found.identity.address)
 
 
 def _show_backup(found: Snapshot, as_json: bool) -> None:
@@ -244,20 +226,16 @@ def _facts(found: Inspected) -> list[tuple[str, object]]:
 
 def recovery_in_words(recovered: schema.Recovered) -> str:
     """Describe a recovery: when it was done, from which cluster, and whether acknowledged writes may have been lost."""
-    lost = "nothing acknowledged was lost" if recovered.certain else "acknowledged writes may have been lost"
+    intact = "nothing acknowledged was lost, unless a disk was an older copy"
+    lost = intact if recovered.certain else "acknowledged writes may have been lost"
     return f"on {recovered.at} from the cluster {recovered.cluster_id}: {lost}"
-
-
-def _is_committed(found: Inspected, index: int) -> str:
-    return "yes" if index <= found.committed else "unknown"
 
 
 def _as_dict(found: Inspected) -> dict[str, object]:
     return {
         "path": str(found.path),
+        **msgspec.structs.asdict(found.identity),
         "address": None if found.identity.address == NO_NETWORK else found.identity.address,
-        "node_id": found.identity.node_id,
-        "cluster_id": found.identity.cluster_id,
         "voters": found.members.voters,
         "learners": found.members.learners,
         "term": found.vote.term,
@@ -292,8 +270,8 @@ def _as_dict(found: Inspected) -> dict[str, object]:
 
 
 @click.command()
-@click.argument("data", type=_DIRECTORY)
-@click.argument("others", metavar="[OTHER_DATA]...", type=_DIRECTORY, nargs=-1)
+@click.argument("data", type=PATH)
+@click.argument("others", metavar="[OTHER_DATA]...", type=PATH, nargs=-1)
 @click.option("--address", metavar="HOST:PORT", help="Where the node will listen.  [default: as before]")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @as_json_option
@@ -307,20 +285,19 @@ def recover(data: Path, others: tuple[Path, ...], address: str | None, yes: bool
     stopped once DATA runs and can reach it. Until then it may continue the old cluster:
     make sure that it is never started.
     """
-    with errors_as_messages():
-        at = None if address is None else member_of(address)
-        with survivors(data, others) as found:
-            with redirect_stdout(sys.stderr) if as_json else nullcontext():
-                _print_survivors(found)
-                if (refusal := found.refusal()) is not None:
-                    raise refusal
-                _print_consequences(found)
-            if not yes:
-                _ask(f"Continue with {data}?")
-            try:
-                identity = found.recover(at)
-            except KeyboardInterrupt as error:
-                raise OutcomeUnknown(f"interrupted: check with replidict inspect {data}, or run this again") from error
+    at = None if address is None else member_of(address)
+    with survivors(data, others) as found:
+        with redirect_stdout(sys.stderr) if as_json else nullcontext():
+            _print_survivors(found)
+            if (refusal := found.refusal()) is not None:
+                raise refusal
+            _print_consequences(found)
+        if not yes:
+            _ask(f"Continue with {data}?")
+        try:
+            identity = found.recover(at)
+        except KeyboardInterrupt as error:
+            raise OutcomeUnknown(f"interrupted: check with replidict inspect {data}, or run this again") from error
     print_result(
         as_json,
         {"done": True, "path": str(data), "certain": found.certain} | msgspec.structs.asdict(identity),
@@ -378,12 +355,12 @@ def _print_consequences(found: Survivors) -> None:
     for node in found.nodes:
         _print_doubts(node)
     if found.certain:
-        click.echo("Every write that was acknowledged is on one of these disks: none is lost.")
+        click.echo("Every write that was acknowledged is on one of these disks: none is lost, unless one of them")
+        click.echo("is an older copy of what its node had. A copy of the whole directory can't be recognized.")
     elif found.likely:
-        click.echo(
-            f"None is lost, unless the members changed after log entry {found.chosen.last_index}, which these disks"
-        )
-        click.echo("may not know about: in that case, what others acknowledged since is LOST.")
+        click.echo("None is lost, unless one of these disks is an older copy of what its node had, or the members")
+        click.echo(f"changed after log entry {found.chosen.last_index}, which these disks may not know about: in that")
+        click.echo("case, what others acknowledged since is LOST.")
     else:
         click.echo("Acknowledged writes that are on none of these disks are LOST: nobody can tell whether there")
         click.echo("are any.")
@@ -402,7 +379,7 @@ def _print_consequences(found: Survivors) -> None:
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=PATH)
 @as_json_option
 @asking
 def backup(client: Client, file: Path, as_json: bool) -> None:
@@ -419,7 +396,6 @@ def backup(client: Client, file: Path, as_json: bool) -> None:
         raise
     except OSError as error:
         raise Failure(f"{file}: no backup was made: {error}") from error
-    hint_without_leader(client, "the backup may lack the newest writes")
     result = {"path": str(file), "revision": made.revision, "index": made.index, "keys": made.keys, "size": made.size}
     print_result(as_json, result, f"{file}: {made.keys} keys, revision {made.revision}, {size(made.size)}")
 
@@ -432,23 +408,21 @@ def _check_is_file(path: Path) -> None:
 
 def _receive(client: Client, temporary: Path) -> Snapshot:
     """Receive a backup from the node into a temporary file, then sync and check the file."""
-    quiet = not is_terminal(sys.stderr)
-    with (
-        open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened,
-        click.progressbar(length=1, label="Backup", file=sys.stderr, hidden=quiet) as bar,
-    ):
-        for piece in client.stream(msg.BackupRequest):
-            assert isinstance(piece, msg.PieceAnswer)
+    with open(temporary, "xb", opener=private) as opened, progress("Backup") as show:
+        for piece in client.stream(msg.BackupRequest, msg.PieceAnswer):
+            # This may be the node's own disk. Leave twice the reserve, so that the node can still store values.
+            spare_reserve(temporary.parent, piece.total_bytes - opened.tell() + RESERVE)
             opened.write(piece.data)
-            bar.length = piece.total_bytes
-            bar.update(len(piece.data))
+            show(opened.tell() / piece.total_bytes)
+    # Ask now: the node disconnects idle clients, and checking a large file takes long.
+    hint_without_leader(client, "the backup may lack the newest writes")
     sync(temporary)
     return check(temporary)
 
 
 @click.command()
-@click.argument("backup", type=click.Path(path_type=Path))
-@click.argument("data", type=click.Path(path_type=Path))
+@click.argument("backup", type=PATH)
+@click.argument("data", type=PATH)
 @click.option("--address", metavar="HOST:PORT", help="Address of the new node.  [default: no network]")
 @as_json_option
 def restore(backup: Path, data: Path, address: str | None, as_json: bool) -> None:
@@ -458,7 +432,6 @@ def restore(backup: Path, data: Path, address: str | None, as_json: bool) -> Non
     to create for the new cluster's first node, which others can join.
     """
     _check_is_file(backup)
-    with errors_as_messages():
-        restore_backup(backup, data, NO_NETWORK if address is None else member_of(address))
+    restore_backup(backup, data, NO_NETWORK if address is None else member_of(address))
     result = {"done": True, "path": str(data), "address": address}
     print_result(as_json, result, f"{data} is the first node of a new cluster.")

@@ -13,7 +13,7 @@ import click
 from typing_extensions import override
 
 from replidict.client import Client, follow
-from replidict.command.options import Seconds, as_json_option, asking, reaching, told_if_interrupted
+from replidict.command.options import Seconds, as_json_option, asking, check_sizes, reaching, told_if_interrupted
 from replidict.command.output import (
     Failure,
     counted,
@@ -21,7 +21,6 @@ from replidict.command.output import (
     from_input,
     hint_at_literal,
     hint_at_prefix,
-    is_odd,
     is_terminal,
     literal_key_option,
     print_json,
@@ -31,10 +30,11 @@ from replidict.command.output import (
     shown,
     utf8,
 )
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine.codec import decode, decode_key, encode, encode_key, value_of
+from replidict.options import MiB
 from replidict.protocol import client_messages as msg
-from replidict.protocol.client_messages import EncodedEvent, ListKeysRequest
+from replidict.protocol.client_messages import EncodedEvent
 from replidict.protocol.peer_messages import NUMBER_MAX
 
 # -- keys -------------------------------------------------------------------------------------------------------------
@@ -71,12 +71,11 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         if not isinstance(value, str | bytes | bytearray):
             raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
         try:
-            click.echo(value, nl=False, color=True)  # otherwise click removes escape sequences
+            click.echo(value.encode() if isinstance(value, str) else value, nl=False)
         except UnicodeEncodeError as error:
             raise Failure("the value can't be encoded as UTF-8, so it has no raw form: leave out --raw") from error
     else:
-        odd = is_terminal(sys.stdout) and is_odd(value, but="\t\n")
-        click.echo(shown(value, literal or odd), color=True)
+        click.echo(shown(value, literal, but="\t\n" if is_terminal(sys.stdout) else None), color=True)
 
 
 class _TakesValue(click.Command):
@@ -118,8 +117,7 @@ def set_value(
 ) -> None:
     """Store VALUE, or the contents of standard input.
 
-    The exit status is 1 if the condition did not hold, 3 if nothing was stored because
-    there was no leader, 4 if the outcome is unknown.
+    Exit status: 1 condition did not hold, 3 nothing stored, 4 outcome unknown.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent and --if-revision can't be used together")
@@ -128,30 +126,32 @@ def set_value(
         raise click.UsageError("standard input is closed: give VALUE")
     given = read(value, literal) if value is not None else from_input(_read_input(), literal)
     data = encode(given)
-    said: dict[str, object]
     # Connect only now: a node disconnects idle clients, and standard input may have taken long.
     with connect() as client, told_if_interrupted(client):
+        if len(data) > MiB and client.level >= msg.GetLimitsRequest.since:
+            # Ask for the limits first, because a node disconnects a client that sends far too much.
+            check_sizes(name, data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer))
+
+        def request(id: int, timeout: float) -> msg.Request:
+            if ttl is not None:
+                return msg.SetWithTtlRequest(id, timeout, name, data, ttl, if_absent, if_revision)
+            if if_revision is not None:
+                return msg.ReplaceRequest(id, timeout, name, data, if_revision)
+            return (msg.AddRequest if if_absent else msg.SetRequest)(id, timeout, name, data)
+
+        held, said = True, dict[str, int]()
         if if_absent or if_revision is not None:
-            held = client.request(
-                lambda i, t: _conditional(i, t, name, data, ttl, if_absent, if_revision), msg.ConditionAnswer
-            ).held
-            said = {"done": held}
+            held = client.request(request, msg.ConditionAnswer).held
         else:
-            revision = client.request(
-                lambda i, t: (
-                    msg.SetRequest(i, t, name, data) if ttl is None else msg.SetWithTtlRequest(i, t, name, data, ttl)
-                ),
-                msg.RevisionAnswer,
-            ).revision
-            held, said = True, {"done": True, "revision": revision}
+            said["revision"] = client.request(request, msg.RevisionAnswer).revision
         if as_json:
-            print_json(said)
-        if held and value is not None and not literal:
-            hint_at_literal(value)
-        if held and value is None and given == "" and "=" in key:
-            click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
+            print_json({"done": held, **said})
         if not held:
             raise Failure(f"not stored: {key!r} " + ("exists" if if_absent else f"is not at revision {if_revision}"))
+        if value is not None and not literal:
+            hint_at_literal(value)
+        if value is None and given == "" and "=" in key:
+            click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
 
 
 def _read_input() -> bytes:
@@ -163,16 +163,6 @@ def _read_input() -> bytes:
             if stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode):
                 raise Failure("nothing came through the pipe, and nothing was stored: for an empty string write KEY ''")
     return given
-
-
-def _conditional(
-    number: int, timeout: float, key: bytes, value: bytes, ttl: float | None, if_absent: bool, if_revision: int | None
-) -> msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest:
-    if ttl is not None:
-        return msg.SetWithTtlRequest(number, timeout, key, value, ttl, if_absent, if_revision)
-    if if_revision is not None:
-        return msg.ReplaceRequest(number, timeout, key, value, if_revision)
-    return msg.AddRequest(number, timeout, key, value)
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
@@ -246,9 +236,9 @@ def delete(client: Client, key: str | None, literal_key: bool, prefix: str | Non
 @click.option("--after", type=utf8, metavar="KEY", help="List only keys after this one.")
 @local_option
 @as_json_option
-@asking
+@reaching
 def keys(
-    client: Client,
+    connect: Callable[[], Client],
     prefix: str,
     literal_key: bool,
     literal: bool,
@@ -260,25 +250,22 @@ def keys(
 ) -> None:
     """List the keys that begin with PREFIX.
 
-    Sorted by code point. Keys that are not strings come last, and only without
-    a PREFIX.
+    Sorted by code point. Without PREFIX, keys that are not strings come last.
     """
     start = None if after is None else encode_key(read(after, literal_key))
-    kind = msg.ListEntriesRequest if values else msg.ListKeysRequest
-    found = _decoded(_pages(client, kind, prefix, start, limit, not local))
+    found = _decoded(_pages(connect, values, prefix, start, limit, not local))
     count = 0
-    if as_json and values:
-        listed = [{"key": for_scripts(key), "value": for_scripts(value)} for key, value in found]
+    if as_json:
+        listed = [
+            {"key": for_scripts(key), "value": for_scripts(value)} if values else for_scripts(key)
+            for key, value in found
+        ]
         count = len(listed)
-        print_json({"entries": listed})
-    elif as_json:
-        names = [for_scripts(key) for key, _ in found]
-        count = len(names)
-        print_json({"keys": names})
+        print_json({"entries" if values else "keys": listed})
     else:
         for count, (key, value) in enumerate(found, 1):  # noqa: B007 -- it is used below
-            line = shown(key, literal or is_odd(key))
-            click.echo(f"{line}\t{shown(value, literal or is_odd(value))}" if values else line, color=True)
+            line = shown(key, literal)
+            click.echo(f"{line}\t{shown(value, literal)}" if values else line, color=True)
     if not count:
         hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
 
@@ -294,32 +281,36 @@ def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
 
 
 def _pages(
-    client: Client,
-    kind: type[ListKeysRequest],
-    prefix: str,
-    after: bytes | None,
-    limit: int | None,
-    linearizable: bool,
+    connect: Callable[[], Client], values: bool, prefix: str, after: bytes | None, limit: int | None, linearizable: bool
 ) -> Iterator[msg.EncodedEntry]:
+    """Request the entries in pages, each on a connection of its own.
+
+    A node disconnects a client that has stopped reading, for instance because a pager shows the first keys for minutes.
+    The next page then begins after the last key that has arrived.
+    """
+    kind = msg.ListEntriesRequest if values else msg.ListKeysRequest
+    answer: type[msg.EntriesAnswer | msg.KeysAnswer] = msg.EntriesAnswer if values else msg.KeysAnswer
     left = limit
     while left is None or left > 0:
         wanted = msg.PAGE_MAX if left is None else min(left, msg.PAGE_MAX)
         count = 0
-
-        def request(id: int, timeout: float, after: bytes | None = after, wanted: int = wanted) -> ListKeysRequest:
-            return kind(id, timeout, prefix, after, wanted, linearizable)
-
-        for part in client.stream(request):
-            if isinstance(part, msg.KeysAnswer):
-                entries = [msg.EncodedEntry(key, None) for key in part.keys]
+        with connect() as client:
+            try:
+                for part in client.stream(lambda i, t: kind(i, t, prefix, after, wanted, linearizable), answer):  # noqa: B023
+                    if isinstance(part, msg.EntriesAnswer):
+                        entries = part.entries
+                        yield from (entry for entry in entries if entry.value is not None)
+                    else:
+                        entries = [msg.EncodedEntry(key, None) for key in part.keys]
+                        yield from entries
+                    count += len(entries)
+                    after = entries[-1].key
+            except ReplidictError:
+                if not client.lost or not count:
+                    raise
             else:
-                assert isinstance(part, msg.EntriesAnswer)
-                entries = part.entries
-            yield from (entry for entry in entries if kind is ListKeysRequest or entry.value is not None)
-            count += len(entries)
-            after = entries[-1].key
-        if count < wanted:
-            return
+                if count < wanted:
+                    return
         left = None if left is None else left - count
 
 
@@ -384,7 +375,7 @@ def _print(revision: int, events: Sequence[EncodedEvent], literal: bool) -> None
         except EncodingError as error:  # written by a later release, or uses a time zone unknown to this machine
             click.echo(f"Warning: skipped a change of revision {revision}: {error}", err=True)
             continue
-        line = f"{revision} {event.kind} {shown(key, literal or is_odd(key))}"
+        line = f"{revision} {event.kind} {shown(key, literal)}"
         if event.value is not None:
-            line += " " + shown(value, literal or is_odd(value, but="\t" if not sys.stdout.isatty() else ""))
+            line += " " + shown(value, literal, but="\t" if not sys.stdout.isatty() else "")
         click.echo(line, color=True)

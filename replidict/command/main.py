@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 import socket
-import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +15,8 @@ from typing_extensions import override
 from replidict.command.cluster import add, bench, break_lock, locks, members, remove, status, transfer
 from replidict.command.disk import backup, inspect_node, recover, restore
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
-from replidict.command.options import Protection, protected
-from replidict.command.output import UNKNOWN, Failure, errors_as_messages, require_stdout
+from replidict.command.options import PATH, Protection, protected
+from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.command.transfer import export, import_file
 from replidict.errors import ReplidictError
 from replidict.options import Options
@@ -41,20 +38,12 @@ from replidict.storage.directory import FILE_NAME
 logger = logging.getLogger(__name__)
 
 
-def _is_another(join: str | None, address: str) -> bool:
-    """Whether `--join` names a node other than this one. Returns False for an invalid address."""
-    try:
-        return join is not None and not is_same(join, address)
-    except ReplidictError:
-        return False
-
-
 @click.command()
 @click.option("--id", "name", help="Name in log messages.  [default: host name]")
 @click.option("--addr", required=True, metavar="HOST:PORT", help="Address for the other nodes.")
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.  [default: --addr]")
 @click.option("--http", required=True, metavar="[HOST]:PORT", help="Address for HTTP.")
-@click.option("--data", type=click.Path(path_type=Path), help="Directory.  [default: ./(ID or node).replidict]")
+@click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
 @click.option("--bootstrap", is_flag=True, help="Found a new cluster on the first start.")
 @click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founder, even this node; repeatable.")
 @click.option("--join", metavar="HOST:PORT", help="Join this member's cluster on the first start.")
@@ -67,7 +56,7 @@ def _is_another(join: str | None, address: str) -> bool:
     help="Silence before an election.",
 )  # fmt: skip
 @protected
-@click.option("--http-token-file", type=click.Path(path_type=Path), help="File with the token for HTTP requests.")
+@click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
 def serve(
     name: str | None,
     addr: str,
@@ -97,20 +86,19 @@ def serve(
         if bootstrap or peers or join is not None:
             logger.info("%s: %s has a node already: --bootstrap, --peer and --join are for new ones", name, directory)
         # An existing node uses these addresses only to check that they belong to its own cluster.
-        entering = {"join": join} if _is_another(join, addr) else {"peers": peers}
+        entering = {"peers": peers}
+        with suppress(ReplidictError):  # an invalid address can't be checked
+            if join is not None and not is_same(join, addr):
+                entering = {"join": join}
     elif not (bootstrap or peers or join is not None):
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join")
     try:
         from replidict.http import server
     except ModuleNotFoundError as error:
         raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
-    node = {
-        "address": addr, "listen": listen, "tls": protection.tls, "secret": protection.secret,
-        "insecure": protection.insecure,
-    }  # fmt: skip
-    with errors_as_messages():
-        options = Options(heartbeat=heartbeat, election_timeout=election_timeout)
-        server.run(name, directory, http, http_token_file, options, node | entering)
+    options = Options(heartbeat=heartbeat, election_timeout=election_timeout)
+    node = {"address": addr, "listen": listen, **protection, **entering}
+    server.run(name, directory, http, http_token_file, options, node)
 
 
 # -- main -------------------------------------------------------------------------------------------------------------
@@ -121,13 +109,9 @@ def serve(
 SILENT = {"set", "delete", "serve"}
 """Commands that print no result by default, so they also work if standard output is closed."""
 
-CHANGING = {"set", "increment", "delete", "import", "break-lock", "add", "remove", "transfer", "backup"}
-"""Commands that change something before they print the result. If the disk is too full for printing, the error says
-that the change may have been made."""
-
 
 class _Commands(click.Group):
-    """A command group that lists its commands in the order in which they were added, and reports I/O errors."""
+    """A command group that lists its commands in the order in which they were added."""
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -135,29 +119,14 @@ class _Commands(click.Group):
 
     @override
     def make_context(self, *arguments: Any, **named: Any) -> click.Context:
-        if sys.stderr is None:  # closed before Python started; click would then print errors on standard output
-            sys.stderr = open(os.devnull, "w")  # noqa: SIM115 -- stays open, like the original
-        with _files_told():  # --help and --version print here
+        prepare_streams()
+        with errors_as_messages():  # --help and --version print here
             return super().make_context(*arguments, **named)
 
     @override
     def invoke(self, ctx: click.Context) -> Any:
-        with _files_told(ctx):
+        with errors_as_messages():
             return super().invoke(ctx)
-
-
-@contextmanager
-def _files_told(ctx: click.Context | None = None) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if isinstance(error, ReplidictError) or error.errno == errno.EPIPE:  # click exits silently on EPIPE
-            raise
-        full = error.filename is None and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        why = f"{error.filename or 'standard output'}: {error.strerror or error}"
-        if full and ctx is not None and ctx.invoked_subcommand in CHANGING:
-            raise Failure(f"{why}. The answer is lost, but the command may have been carried out", UNKNOWN) from error
-        raise Failure(why) from error
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80})
@@ -174,4 +143,6 @@ _COMMANDS: Sequence[click.Command] = [
     remove, transfer, backup, restore, recover, inspect_node, bench,
 ]  # fmt: skip
 for _command in _COMMANDS:
+    assert _command.callback is not None
+    _command.callback = errors_as_messages()(_command.callback)
     main.add_command(_command)

@@ -8,20 +8,34 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import click
 from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
-from replidict.command.output import Failure, errors_as_messages, require_stdout
-from replidict.errors import OutcomeUnknown, ReplidictError
+from replidict.command.output import Failure, require_stdout
+from replidict.errors import EncodingError, OutcomeUnknown, ReplidictError
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.security import TLS, Security, is_loopback, member_of, security_for, split_address
 from replidict.threads import clock
+
+
+class _Path(click.Path):
+    """The path of a file or directory. Refuses an empty one, which would be the current directory."""
+
+    @override
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not value:
+            self.fail("the path is empty: it may be a shell variable that is not set", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+PATH = _Path(path_type=Path)
+"""The type of every option and argument that is a path."""
 
 
 def hint_without_leader(client: Client, what: str) -> None:
@@ -31,6 +45,13 @@ def hint_without_leader(client: Client, what: str) -> None:
             click.echo(f"Hint: this node has no leader now, so {what}", err=True)
 
 
+def check_sizes(key: bytes, value: bytes, limits: msg.LimitsAnswer) -> None:
+    """Raise `EncodingError` if an encoded key or value is larger than the node allows."""
+    for what, data, most in (("key", key, limits.key_bytes), ("value", value, limits.value_bytes)):
+        if len(data) > most:
+            raise EncodingError(f"the {what} has {len(data):,} bytes, and the node takes {most:,}")
+
+
 # -- security options -------------------------------------------------------------------------------------------------
 #
 # The options for a secret or certificates.
@@ -38,11 +59,7 @@ def hint_without_leader(client: Client, what: str) -> None:
 # The secret comes from a file or the environment, never from the command line, which all users of the machine can see.
 
 
-_FILE = click.Path(path_type=Path)
-
-
-@dataclass(frozen=True)
-class Protection:
+class Protection(TypedDict):
     """The credentials that a command was given. The fields correspond to the arguments of `ReplicatedDict` with the
     same names."""
 
@@ -54,16 +71,27 @@ class Protection:
 def protected(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options for credentials to a command. The command receives them as the argument `protection`."""
 
-    @click.option("--secret-file", type=_FILE, envvar="REPLIDICT_SECRET_FILE", help="File with the cluster's secret.")
-    @click.option("--cert", type=_FILE, envvar="REPLIDICT_CERT", help="TLS certificate to present.")
-    @click.option("--cert-key", type=_FILE, envvar="REPLIDICT_CERT_KEY", help="Its private key.")
-    @click.option("--ca", type=_FILE, envvar="REPLIDICT_CA", help="CA certificate that all nodes trust.")
+    @click.option("--secret-file", type=PATH, envvar="REPLIDICT_SECRET_FILE", help="File with the cluster's secret.")
+    @click.option("--cert", type=PATH, envvar="REPLIDICT_CERT", help="TLS certificate to present.")
+    @click.option("--cert-key", type=PATH, envvar="REPLIDICT_CERT_KEY", help="Its private key.")
+    @click.option("--ca", type=PATH, envvar="REPLIDICT_CA", help="CA certificate that all nodes trust.")
+    @click.option(
+        "--cert-name", "names", multiple=True, envvar="REPLIDICT_CERT_NAME", metavar="NAME",
+        help="Accept this name instead of a host; repeatable.",
+    )  # fmt: skip
     @click.option("--insecure", is_flag=True, help="Use no credentials, even beyond loopback.")
     @functools.wraps(command)
     def wrapped(
-        secret_file: Path | None, cert: Path | None, cert_key: Path | None, ca: Path | None, insecure: bool, **rest: Any
+        secret_file: Path | None,
+        cert: Path | None,
+        cert_key: Path | None,
+        ca: Path | None,
+        names: tuple[str, ...],
+        insecure: bool,
+        **rest: Any,
     ) -> None:
-        command(protection=Protection(_tls(cert, cert_key, ca), _secret(secret_file), insecure), **rest)
+        tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_file)
+        command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
 
     return wrapped
 
@@ -88,12 +116,12 @@ def _secret(file: Path | None) -> str | bytes | None:
         return given.strip()
 
 
-def _tls(cert: Path | None, key: Path | None, ca: Path | None) -> TLS | None:
-    if cert is None and key is None and ca is None:
+def _tls(cert: Path | None, key: Path | None, ca: Path | None, names: tuple[str, ...]) -> TLS | None:
+    if cert is None and key is None and ca is None and not names:
         return None
     if cert is None or key is None or ca is None:
         raise click.UsageError("--cert, --cert-key and --ca must be given together")
-    return TLS(cert=str(cert), key=str(key), ca=str(ca))
+    return TLS(cert=str(cert), key=str(key), ca=str(ca), names=names)
 
 
 # -- node options -----------------------------------------------------------------------------------------------------
@@ -128,10 +156,7 @@ as_json_option = click.option(
 
 def reaching(command: Callable[..., None]) -> Callable[..., None]:
     """Give a command the options for connecting to a node. The command receives a function as its argument `connect`:
-    `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address.
-
-    If the command raises an error, the error's text is printed instead of a traceback.
-    """
+    `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
 
     @click.option(
         "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
@@ -144,15 +169,19 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
     @protected
     @functools.wraps(command)
     def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
-        with errors_as_messages():
-            nodes = [member_of(each.strip()) for each in node.split(",") if each.strip()] or [member_of(node)]
-            exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
-            security = security_for((exposed or nodes)[0], protection.tls, protection.secret, protection.insecure)
+        nodes = [member_of(each.strip()) for each in node.split(",") if each.strip()] or [member_of(node)]
+        exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
+        security = security_for((exposed or nodes)[0], **protection)
 
-            def connect(to: str | None = None) -> Client:
-                return _first_of(nodes if to is None else [to], security, timeout)
+        def connect(to: str | None = None) -> Client:
+            nonlocal security
+            if to is not None and security.tls is not None:
+                # `watch` may have run for months, and the certificates may have been replaced. `read_certificates`
+                # would refuse those that name no node, as a client's may.
+                security = replace(security)
+            return _first_of(nodes if to is None else [to], security, timeout)
 
-            command(connect=connect, **rest)
+        command(connect=connect, **rest)
 
     return wrapped
 

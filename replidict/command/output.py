@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import ast
 import datetime as dt
+import errno
+import io
 import json
 import math
+import os
 import sys
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from decimal import Decimal
 from typing import Any, TextIO
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import click
+from typing_extensions import Buffer, override
 
 from replidict.client import UnreachableError
 from replidict.errors import (
@@ -65,6 +69,23 @@ _STATUS: list[tuple[type[ReplidictError], int]] = [
 ]
 
 
+CHANGING = {
+    "set",
+    "increment",
+    "delete",
+    "import",
+    "break-lock",
+    "add",
+    "remove",
+    "transfer",
+    "backup",
+    "restore",
+    "recover",
+}
+"""Commands that change something before they print the result. If the result can't be printed, the error says that the
+change may have been made."""
+
+
 class Failure(click.ClickException):
     """Ends the command with a message and an exit status."""
 
@@ -82,8 +103,18 @@ def errors_as_messages() -> Iterator[None]:
     except ReplidictError as error:
         status = next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
         raise Failure(str(error), status) from error
-    except FileExistsError as error:
-        raise Failure(f"{error.filename}: {error.strerror}" if error.filename else str(error)) from error
+    except OSError as error:
+        context = click.get_current_context(silent=True)
+        changing = context is not None and context.info_name in CHANGING
+        if error.errno == errno.EPIPE and not changing:  # click exits silently
+            raise
+        why = f"{error.filename or 'standard output'}: {error.strerror or error}"
+        lost = error.filename is None and error.errno in (errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        if lost:
+            _discard_output()
+        if lost and changing:
+            raise Failure(f"{why}. The answer is lost, but the command may have been carried out", UNKNOWN) from error
+        raise Failure(why) from error
     except KeyboardInterrupt as error:
         raise Failure("interrupted", INTERRUPTED) from error
     except ValueError as error:  # an invalid argument
@@ -101,9 +132,49 @@ def require_stdout() -> None:
         raise Failure("standard output is closed, so the answer can't be printed: redirect it, if only to /dev/null")
 
 
+def _discard_output() -> None:
+    """Discard what standard output has buffered. Otherwise Python would try to write it again at exit, fail, and change
+    the exit status to 120."""
+    if sys.stdout is not None and sys.stdout is sys.__stdout__:
+        with open(os.devnull, "wb") as nothing:
+            os.dup2(nothing.fileno(), 1)
+
+
+class _StandardError(io.FileIO):
+    """Standard error. Text that can't be written, for instance because the disk is full, is dropped: the command goes
+    on, and its exit status stays the same."""
+
+    @override
+    def write(self, data: Buffer, /) -> int:
+        with suppress(OSError):
+            if (written := super().write(data)) is not None:  # None: the stream is non-blocking, and full
+                return written
+        return memoryview(data).nbytes
+
+
+def prepare_streams() -> None:
+    """Make standard output UTF-8 in any locale, and replace standard error with a stream that never fails."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # names of files may not be UTF-8
+    if sys.stderr is None:  # closed before Python started; click would then print errors on standard output
+        sys.stderr = open(os.devnull, "w")  # noqa: SIM115 -- stays open, like the original
+    elif sys.stderr is sys.__stderr__:
+        raw = _StandardError(2, "w", closefd=False)
+        sys.stderr = io.TextIOWrapper(io.BufferedWriter(raw), "utf-8", "backslashreplace", line_buffering=True)
+
+
 def is_terminal(stream: TextIO | None) -> bool:
     """Whether this stream is a terminal. `stream` is None if a standard stream was closed before Python started."""
     return stream is not None and stream.isatty()
+
+
+@contextmanager
+def progress(label: str, *, hidden: bool = False) -> Iterator[Callable[[float], None]]:
+    """Show a progress bar if standard error is a terminal. The block gets a function, to be called with the part of the
+    work that is done, from 0 to 1."""
+    hidden = hidden or not is_terminal(sys.stderr)
+    with click.progressbar(length=1000, label=label, file=sys.stderr, hidden=hidden) as bar:
+        yield lambda done: bar.update(int(1000 * done) - bar.pos)
 
 
 def print_json(value: Any) -> None:
@@ -187,7 +258,7 @@ def shortened(text: str, length: int = 60) -> str:
 def utf8(text: str) -> str:
     """Decode an argument as UTF-8, whatever the locale. This function can be the `type` of a click parameter."""
     try:
-        return text.encode(errors="surrogateescape").decode()
+        return os.fsencode(text).decode()
     except UnicodeError:
         raise click.BadParameter(f"{text!a} is not UTF-8: give it as a Python literal with escapes") from None
 
@@ -316,21 +387,19 @@ def from_input(data: bytes, literal: bool) -> Any:
     return read(text, literal, "standard input")
 
 
-def shown(value: Any, as_literal: bool) -> str:
-    """Format a key or value as human-readable text (rules 1 and 2)."""
+def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
+    """Format a key or value as human-readable text (rules 1 and 2).
+
+    Control characters could confuse a terminal, or a program that reads lines. `but` has those that are printed
+    unchanged; None stands for all.
+    """
     if type(value) is str and not as_literal:
-        try:
+        odd = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
+        with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
             value.encode()
-        except UnicodeEncodeError:  # the text has lone surrogates, which can't be printed
-            return repr(value)
-        return value
+            if not odd:
+                return value
     return literal(value)
-
-
-def is_odd(value: Any, but: str = "") -> bool:
-    """Whether a text has control characters other than those in `but`. Such characters could confuse a terminal, or a
-    program that reads lines."""
-    return type(value) is str and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
 
 
 def for_scripts(value: Any) -> Json:

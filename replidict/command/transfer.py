@@ -18,7 +18,8 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import closing, suppress
 from decimal import Decimal
-from itertools import chain, islice
+from functools import partial
+from itertools import islice
 from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple
 from uuid import UUID
@@ -28,7 +29,7 @@ import click
 import msgspec
 
 from replidict.client import Client
-from replidict.command.options import as_json_option, asking, reaching
+from replidict.command.options import as_json_option, asking, check_sizes, reaching, told_if_interrupted
 from replidict.command.output import (
     Failure,
     counted,
@@ -36,19 +37,14 @@ from replidict.command.output import (
     ints_of_any_size,
     is_terminal,
     print_result,
+    progress,
     utf8,
 )
-from replidict.errors import (
-    MAX_INT_BITS,
-    DiskFull,
-    EncodingError,
-    OutcomeUnknown,
-    ReplidictError,
-    brief,
-)
+from replidict.errors import MAX_INT_BITS, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief
 from replidict.machine.codec import decode, encode, encode_key
-from replidict.machine.equality import places
+from replidict.machine.equality import place
 from replidict.protocol import client_messages as msg
+from replidict.threads import clock
 
 # -- values as JSON ---------------------------------------------------------------------------------------------------
 #
@@ -64,44 +60,37 @@ from replidict.protocol import client_messages as msg
 #    encoding is written in Base64: {"$msgpack": "..."}.
 
 
-def _from_iso(kind: type[dt.datetime] | type[dt.time]) -> Callable[[str], Any]:
-    def read(text: str) -> Any:
-        text, _, zone = text.partition("[")
-        made = kind.fromisoformat(text)
-        return made.replace(tzinfo=ZoneInfo(zone.removesuffix("]"))) if zone else made
-
-    return read
+def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime | dt.time:
+    text, _, zone = text.partition("[")
+    made = kind.fromisoformat(text)
+    return made.replace(tzinfo=ZoneInfo(zone.removesuffix("]"))) if zone else made
 
 
-def _iso(time: dt.datetime | dt.time) -> str:
-    """Format a time in ISO 8601. The name of its `ZoneInfo`, if any, follows in brackets, as in RFC 9557."""
-    return time.isoformat() + (f"[{time.tzinfo.key}]" if isinstance(time.tzinfo, ZoneInfo) else "")
+def _text_of(value: Any) -> str:
+    """Convert a value of a type that JSON lacks to text. The name of a `ZoneInfo` follows in brackets, as in RFC
+    9557."""
+    if isinstance(value, dt.datetime | dt.time):
+        return value.isoformat() + (f"[{value.tzinfo.key}]" if isinstance(value.tzinfo, ZoneInfo) else "")
+    return repr(value) if isinstance(value, float) else msgspec.to_builtins(value)
 
 
-_TEXTS: dict[str, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
-    "bytes": (lambda value: b64encode(value).decode(), lambda text: b64decode(text, validate=True)),
-    "bytearray": (lambda value: b64encode(value).decode(), lambda text: bytearray(b64decode(text, validate=True))),
-    "float": (repr, float),
-    "Decimal": (str, Decimal),
-    "datetime": (_iso, _from_iso(dt.datetime)),
-    "date": (dt.date.isoformat, dt.date.fromisoformat),
-    "time": (_iso, _from_iso(dt.time)),
-    "timedelta": (msgspec.to_builtins, lambda text: msgspec.convert(text, dt.timedelta)),
-    "UUID": (str, UUID),
+_SIMPLE = (bytes, bytearray, Decimal, dt.date, dt.timedelta, UUID)
+_READERS: dict[str, Callable[[Any], Any]] = {
+    "msgpack": lambda text: decode(b64decode(text, validate=True)),
+    "datetime": partial(_from_iso, dt.datetime),
+    "time": partial(_from_iso, dt.time),
+    **{kind.__name__: kind for kind in (float, tuple, set, frozenset, dict)},
+    **{kind.__name__: partial(msgspec.convert, type=kind) for kind in _SIMPLE},
 }
-"""For each type, the functions that convert a value to text and back."""
-
-_CONTAINERS: dict[str, Callable[[Any], Any]] = {"tuple": tuple, "set": set, "frozenset": frozenset, "dict": dict}
+"""For each name that may follow a "$", the function that converts the content back to a value."""
 
 
 def to_tagged(value: Any) -> Any:
     """Convert a stored value to one that `json` can write."""
     kind = type(value)
-    if kind is str and (value.isascii() or _is_unicode(value)):
-        return value
     if kind is bool or value is None or (kind is int and value.bit_length() <= MAX_INT_BITS):
         return value
-    if kind is float and math.isfinite(value):
+    if (kind is str and _is_unicode(value)) or (kind is float and math.isfinite(value)):
         return value
     if kind is list:
         return [*map(to_tagged, value)]
@@ -110,13 +99,12 @@ def to_tagged(value: Any) -> Any:
             return {key: to_tagged(item) for key, item in value.items()}
         return {"$dict": [[to_tagged(key), to_tagged(item)] for key, item in value.items()]}
     name = kind.__name__
-    if name in _CONTAINERS:
+    if kind in (tuple, set, frozenset):
         return {f"${name}": [*map(to_tagged, value if kind is tuple else sorted(value, key=encode))]}
-    if name in _TEXTS:
-        write, read = _TEXTS[name]
-        text = write(value)
+    if name in _READERS:
+        text = _text_of(value)
         with suppress(ValueError, OverflowError):
-            if encode(read(text)) == encode(value):
+            if encode(_READERS[name](text)) == encode(value):
                 return {f"${name}": text}
     return {"$msgpack": b64encode(encode(value)).decode()}
 
@@ -139,15 +127,12 @@ def _from_tag(value: dict[str, Any]) -> Any:
     if not _is_tag(value):
         return value
     ((name, content),) = value.items()
-    name = name[1:]
+    if (read := _READERS.get(name[1:])) is None:
+        raise ValueError(f"unknown type {name}")
     try:
-        if name == "msgpack":
-            return decode(b64decode(content, validate=True))
-        return _CONTAINERS[name](content) if name in _CONTAINERS else _TEXTS[name][1](content)
-    except KeyError:
-        raise ValueError(f"unknown type ${name}") from None
-    except (ValueError, TypeError, ArithmeticError) as error:
-        raise ValueError(f"{brief(content)} is not a valid {name}") from error
+        return read(content)
+    except Exception as error:  # each type raises errors of its own, such as `ZoneInfoNotFoundError`
+        raise ValueError(f"{brief(content)} is not a valid {name[1:]}: {error}") from error
 
 
 # -- reading files ----------------------------------------------------------------------------------------------------
@@ -184,22 +169,23 @@ class InvalidFile(Exception):
         super().__init__(why if line is None else f"line {line:,}: {why}")
 
 
-class _Repeated(Exception):
+class _Repeated(ValueError):
     """An object has a duplicate member."""
 
 
-class _Inexact(Exception):
+class _Inexact(ValueError):
     """A number can't be stored exactly as a float: it is out of range, or has too many digits before the decimal
     point."""
 
-
-_NO_FLOAT = "can't be stored exactly as a float: write it as an integer or a string"
+    def __init__(self, number: str) -> None:
+        super().__init__(f"{number} can't be stored exactly as a float: write it as an integer or a string")
+        self.number = number
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise _Repeated
+        raise _Repeated("an object has a duplicate member")
     return found
 
 
@@ -219,18 +205,13 @@ _exported = json.JSONDecoder(object_pairs_hook=lambda pairs: _from_tag(_unique(p
 def entries_of(file: IO[bytes]) -> Iterator[FileEntry]:
     """Read the entries of a file. Raises `InvalidFile`."""
     lines = enumerate(_lines(file), 1)
-    begun = []
-    for number, line in lines:
-        begun.append(line)
-        if MARK in line:
-            with suppress(ValueError):
-                if from_line(line) == BEGIN:
-                    return _entries(number, lines)
-        if line.strip():
-            break
-    text = "".join(chain(begun, (line for _, line in lines)))
-    if not text.strip():
+    number, first = next(((number, line) for number, line in lines if line.strip()), (0, ""))
+    if not first:
         raise InvalidFile("it is empty")
+    with suppress(ValueError):
+        if MARK in first and from_line(first) == BEGIN:
+            return _entries(number, lines)
+    text = "".join(["\n" * (number - 1), first, *(line for _, line in lines)])
     if text.lstrip().startswith(("[{", "[\n", "[ ")):
         with suppress(ValueError):
             if type(json.loads(text)) is list:
@@ -259,7 +240,7 @@ def _lines(file: IO[bytes]) -> Iterator[str]:
     number = 0
     try:
         for number, line in enumerate(text, 1):
-            if not (line.isascii() or _is_unicode(line)):
+            if not _is_unicode(line):
                 raise InvalidFile(f"{brief(line.strip())} is not UTF-8: save the file as UTF-8", number)
             yield line
     except UnicodeDecodeError as error:
@@ -276,10 +257,6 @@ def from_line(line: str) -> Any:
         return _exported.decode(line)
     except json.JSONDecodeError as error:
         raise ValueError(error.msg) from error  # str(error) would add a wrong line number
-    except _Repeated:
-        raise ValueError("an object has a duplicate member") from None
-    except _Inexact as error:
-        raise ValueError(f"{error} {_NO_FLOAT}") from None
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
 
@@ -313,17 +290,17 @@ def _entries(number: int, lines: Iterable[tuple[int, str]]) -> Iterator[FileEntr
 
 
 _SPACE = re.compile(r"[\s\ufeff]*")
-_LAST_COMMA = re.compile(r'"(?:[^"\\]|\\.)*"|,(?=\s*[}\]])', re.DOTALL)
-_MEMBER = re.compile(r'("(?:[^"\\]|\\.)*")\s*(:?)|[{}]', re.DOTALL)
+# Possessive quantifiers (`++`, `*+`) take no memory for each character of a long string.
+_LAST_COMMA = re.compile(r'"(?:[^"\\]++|\\.)*+"|,(?=\s*[}\]])', re.DOTALL)
+_MEMBER = re.compile(r'("(?:[^"\\]++|\\.)*+")\s*(:?)|[{}]', re.DOTALL)
 
 
 def _objects(text: str) -> Iterator[FileEntry]:
-    """Read one or more JSON objects."""
-    at, tolerant, hinted = _end_of_space(text, 0), False, False
-    line, counted_to = 1, 0
+    """Read one or more JSON objects. A comma after the last member or element is ignored."""
+    text = _LAST_COMMA.sub(lambda found: " " if found[0] == "," else found[0], text)
+    at = start = _end_of_space(text, 0)
+    line = _line(text, at)
     while at < len(text):
-        line += text.count("\n", counted_to, at)
-        counted_to = at
         try:
             found, end = _settings.raw_decode(text, at)
         except _Repeated:
@@ -331,29 +308,27 @@ def _objects(text: str) -> Iterator[FileEntry]:
         except _Inexact as error:
             raise _inexact(text, at, error) from None
         except json.JSONDecodeError as error:
-            if not tolerant:
-                text = _LAST_COMMA.sub(lambda found: " " if found[0] == "," else found[0], text)
-                tolerant = True
-                continue
             raise InvalidFile(f"{error.msg}: {brief(text[error.pos : error.pos + 40])}", error.lineno) from error
         except RecursionError:
             raise InvalidFile("it is nested too deeply", line) from None
         if type(found) is not dict:
             raise InvalidFile(f"{brief(found)} is not a JSON object with keys and values", line)
         if found.keys() == {MARK}:
-            if at > 0 or found == END:
+            if at > start or found == END:
                 raise InvalidFile(
                     "the lines of this export are in another order, perhaps sorted: export it again", line
                 )
             split = "each entry of an export needs a line of its own, as `jq -c` writes them"
             raise InvalidFile(split if found == BEGIN else "a later release wrote this export: upgrade replidict", line)
-        if not hinted and {"key", "value"} <= found.keys() <= {"key", "value", "ttl"}:
-            hinted, begin = True, json.dumps(BEGIN)
+        if at == start and {"key", "value"} <= found.keys() <= {"key", "value", "ttl"}:
+            begin = json.dumps(BEGIN)
             click.echo(
                 f'Hint: "key" is stored as a key. For an exported entry, put the line {begin} before it', err=True
             )
         yield from (FileEntry(line, key, value) for key, value in found.items())
-        at = _end_of_space(text, end)
+        end = _end_of_space(text, end)
+        line += text.count("\n", at, end)
+        at = end
 
 
 def _end_of_space(text: str, at: int) -> int:
@@ -365,8 +340,7 @@ def _line(text: str, at: int) -> int:
 
 
 def _inexact(text: str, at: int, error: _Inexact) -> InvalidFile:
-    number = str(error)
-    return InvalidFile(f"{number} {_NO_FLOAT}", _line(text, text.find(number, at)))
+    return InvalidFile(str(error), _line(text, text.find(error.number, at)))
 
 
 def _twice(text: str, at: int) -> InvalidFile:
@@ -431,12 +405,9 @@ class Checked:
         Raises `InvalidFile`."""
         self._db.execute("BEGIN")
         while some := [*islice(entries, ROWS)]:
-            rows = [(entry.line, *_encoded(entry, prefix, limits), entry.ttl) for entry in some]
-            hashes = map(hash, places([key for _, key, _, _ in rows]))
-            self._db.executemany(
-                "INSERT INTO entry VALUES (?, ?, ?, ?, ?)",
-                ((line, number, key, value, ttl) for (line, key, value, ttl), number in zip(rows, hashes, strict=True)),
-            )
+            encoded = [(entry, *_encoded(entry, prefix, limits)) for entry in some]
+            rows = [(entry.line, hash(place(key)), key, value, entry.ttl) for entry, key, value in encoded]
+            self._db.executemany("INSERT INTO entry VALUES (?, ?, ?, ?, ?)", rows)
             self.count += len(rows)
             yield
         self._db.execute("COMMIT")
@@ -448,7 +419,7 @@ class Checked:
         for (number,) in self._db.execute(alike):
             first: dict[Hashable, int] = {}
             for line, key in self._db.execute("SELECT line, key FROM entry WHERE hash = ? ORDER BY rowid", (number,)):
-                (where,) = places([key])
+                where = place(key)
                 if where in first:
                     raise _again(decode(key), line, first[where])
                 first[where] = line
@@ -476,11 +447,9 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
     key = prefix + entry.key if prefix else entry.key
     try:
         encoded, value = encode_key(key), encode(entry.value)
+        check_sizes(encoded, value, limits)
     except EncodingError as error:
         raise InvalidFile(f"{brief(key)}: {error}", entry.line) from error
-    for what, size, most in (("key", len(encoded), limits.key_bytes), ("value", len(value), limits.value_bytes)):
-        if size > most:
-            raise InvalidFile(f"the {what} of {brief(key)} has {size:,} bytes, and the node takes {most:,}", entry.line)
     return encoded, value
 
 
@@ -488,8 +457,8 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 
 
 PATIENCE = 3.0
-"""How long to wait for the reader of our output, in seconds. Must stay below the ten seconds after which a node
-disconnects a client that has stopped reading."""
+"""How long one `write` waits for the reader of our output, in seconds. Must stay below the ten seconds after which a
+node disconnects a client that has stopped reading."""
 
 
 class Output:
@@ -511,8 +480,9 @@ class Output:
         if self._pipe is None or sys.platform == "win32":
             self._out.write(data)
             return
+        deadline = clock() + PATIENCE
         for start in range(0, len(data), select.PIPE_BUF):  # a pipe that is ready accepts at least this much
-            if self._rest is None and not select.select([], [self._pipe], [], PATIENCE)[1]:
+            if self._rest is None and not select.select([], [self._pipe], [], max(deadline - clock(), 0))[1]:
                 self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`
             if self._rest is not None:
                 self._rest.write(data[start:])
@@ -554,14 +524,12 @@ def export(client: Client, prefix: str) -> None:
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.
     out, begin = Output(), json.dumps(BEGIN) + "\n"
-    quiet = not is_terminal(sys.stderr) or is_terminal(sys.stdout)
-    with click.progressbar(length=1000, label="Export", file=sys.stderr, hidden=quiet) as bar:
-        for part in client.stream(lambda i, t: msg.ExportRequest(i, t, prefix)):
-            assert isinstance(part, msg.EntriesAnswer)
+    with progress("Export", hidden=is_terminal(sys.stdout)) as show:
+        for part in client.stream(lambda i, t: msg.ExportRequest(i, t, prefix), msg.EntriesAnswer):
             out.write((begin + "".join(map(line_of, part.entries))).encode())
             begin = ""
-            bar.update(int(1000 * part.done) - bar.pos)
-        bar.update(1000 - bar.pos)
+            show(part.done)
+        show(1)
     out.write((begin + json.dumps(END) + "\n").encode())
     out.finish()
 
@@ -593,11 +561,10 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, as_json: 
             raise Failure(f"{name}: {error}. Nothing was changed") from error
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
-        with connect() as client:
+        with connect() as client, told_if_interrupted(client):
             revision = _write(client, checked)
-    print_result(
-        as_json, {"keys": checked.count, "revision": revision}, f"{name}: {counted(checked.count)}, revision {revision}"
-    )
+            result: dict[str, object] = {"keys": checked.count, "revision": revision}
+            print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")
 
 
 def _check(file: IO[bytes], checked: Checked, prefix: str, limits: msg.LimitsAnswer) -> None:
@@ -606,32 +573,30 @@ def _check(file: IO[bytes], checked: Checked, prefix: str, limits: msg.LimitsAns
     size = 0
     with suppress(OSError):  # raised if the stream has no file descriptor
         size = os.fstat(file.fileno()).st_size  # 0 for a pipe
-    quiet = not size or not is_terminal(sys.stderr)
-    with click.progressbar(length=size, label="Checking", file=sys.stderr, hidden=quiet) as bar:
+    with progress("Checking", hidden=not size) as show:
         for _ in checked.add(entries_of(file), prefix, limits):
             if size:
-                bar.update(file.tell() - bar.pos)
+                show(file.tell() / size)
 
 
 def _write(client: Client, checked: Checked) -> int:
     """Write all entries, and return the revision of the last write. If a write fails, the error says how many entries
     were written before it."""
     revision = written = 0
-    quiet = not is_terminal(sys.stderr)
-    with click.progressbar(length=checked.count, label="Writing", file=sys.stderr, hidden=quiet) as bar:
-        for batch in checked.batches():
-            data = msg.encode_entries(batch)
-            try:
+    try:
+        with progress("Writing") as show:
+            for batch in checked.batches():
+                data = msg.encode_entries(batch)
                 revision = client.request(lambda i, t: msg.SetManyRequest(i, t, data), msg.RevisionAnswer).revision  # noqa: B023
-            except (ReplidictError, KeyboardInterrupt) as error:
-                unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
-                if not written and not unsure:
-                    raise
-                kind = DiskFull if isinstance(error, DiskFull) else OutcomeUnknown
-                raise kind(
-                    f"{written:,} of {checked.count:,} keys are written, and {'perhaps some' if unsure else 'none'} of "
-                    f"the others: {str(error) or 'interrupted'}. It is safe to import the file again"
-                ) from error
-            written += len(batch)
-            bar.update(len(batch))
+                written += len(batch)
+                show(written / checked.count)
+    except (ReplidictError, KeyboardInterrupt) as error:
+        unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
+        if not written and not unsure:
+            raise
+        kind = DiskFull if isinstance(error, DiskFull) else OutcomeUnknown
+        raise kind(
+            f"{written:,} of {checked.count:,} keys are written, and {'perhaps some' if unsure else 'none'} of "
+            f"the others: {str(error) or 'interrupted'}. It is safe to import the file again"
+        ) from error
     return revision

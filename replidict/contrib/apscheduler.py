@@ -15,6 +15,7 @@ Rules:
 4. In the scheduler's thread, only `get_due_jobs` raises errors of the dict: APScheduler then tries again after
    `jobstore_retry_interval`. An error from any other method would end the thread.
 5. A job that can't be restored in this process, for example because a module is missing, is kept for other schedulers.
+   This scheduler tries to restore it again every minute.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import datetime as dt
 import pickle as pickles
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
 from apscheduler.job import Job
@@ -63,6 +64,9 @@ TRIGGERS: dict[str, type[BaseTrigger]] = {
 
 RETRY = dt.timedelta(seconds=2)
 """When the scheduler looks for due jobs again if the next run time can't be read."""
+
+RETRY_LOST = dt.timedelta(minutes=1)
+"""When the scheduler looks for due jobs again, at the latest, if a job can't be restored (rule 5)."""
 
 Stored: TypeAlias = dict[str, Any]
 """A stored job. `next_run_time` is None if the job is paused. The rest of the job's state is stored as plain values
@@ -128,7 +132,8 @@ class ReplidictJobStore(BaseJobStore):
         self._unstored: dict[str, tuple[dt.datetime, dt.datetime | None]] = {}
         """The jobs that have run, but whose next run time could not be stored (rule 3). Maps the id of each job to the
         time at which it was due and its next run time."""
-        self._lost: dict[str, Stored] = {}
+        self._lost: dict[str, str] = {}
+        """The jobs that can't be restored here. Maps the key of each job to the error that was logged (rule 5)."""
 
     # -- start and shutdown -------------------------------------------------------------------------------------------
 
@@ -150,9 +155,9 @@ class ReplidictJobStore(BaseJobStore):
     def shutdown(self) -> None:
         if self._leadership is not None:
             self._leadership.stop()
-        if self._watch is not None and self._watching is not None:
+        while self._watch is not None and self._watching is not None and self._watching.is_alive():
             self._watch.close()
-            self._watching.join()
+            self._watching.join(1.0)  # then close again, because the thread may just have opened another watch
         self._leadership = self._watch = self._watching = None
         if self._arguments:
             self._d.close()
@@ -160,7 +165,13 @@ class ReplidictJobStore(BaseJobStore):
 
     def _wake_at_changes(self, watch: Watch[str, Any]) -> None:
         try:
-            for _ in watch:
+            while True:
+                with watch, suppress(DecodingError):
+                    for _ in watch:
+                        self._wake()
+                    return
+                # A watch that has raised a `DecodingError` would raise it again, so continue with another one.
+                self._watch = watch = self._d.watch(prefix=self._prefix, resync=True)
                 self._wake()
         except ClosedError:
             pass
@@ -203,9 +214,11 @@ class ReplidictJobStore(BaseJobStore):
         if not self._leads():
             return None
         try:
-            return next((job.next_run_time for job in self._jobs()), None)
+            at = next((job.next_run_time for job in self._jobs()), None)
         except ReplidictError:  # rule 4: `get_due_jobs` will raise it
             return dt.datetime.now(dt.UTC) + RETRY
+        latest = dt.datetime.now(dt.UTC) + RETRY_LOST
+        return min(at or latest, latest) if self._lost else at
 
     @override
     def get_all_jobs(self) -> list[Job]:
@@ -220,20 +233,40 @@ class ReplidictJobStore(BaseJobStore):
     def _jobs(self, until: dt.datetime | None = None) -> Iterator[Job]:
         """Yield the jobs that can be restored, sorted by their next run time, with paused jobs last. With `until`,
         yield only the jobs that are due by then."""
-        found = self._d.scan(self._prefix)
         last = dt.datetime.max.replace(tzinfo=dt.UTC)
-        for key, stored in sorted(found, key=lambda pair: pair[1]["next_run_time"] or last):
-            at = stored["next_run_time"]
-            if until is not None and (at is None or at > until):
+        found = []
+        keys = self._keys()
+        for key in self._lost.keys() - keys:  # these jobs have been removed
+            self._lost.pop(key, None)
+        for key in keys:
+            with self._leaving(key):
+                stored = self._d.get(key)
+                if stored is not None:
+                    found.append((stored["next_run_time"] or last, key, stored))
+        for at, key, stored in sorted(found, key=lambda each: each[0]):
+            if until is not None and at > until:
                 return
-            try:
+            with self._leaving(key):
                 job = self._restored(key, stored)
-            except Exception:
-                if self._lost.get(key) != stored:  # log it only once
-                    self._lost[key] = stored
-                    self._logger.exception('Unable to restore job "%s" here -- leaving it', key)
-            else:
+                self._lost.pop(key, None)
                 yield job
+
+    def _keys(self) -> list[str]:
+        """Return the keys of all jobs. This decodes no values, so it can't fail because of a single job."""
+        jobs = self._d.sub(self._prefix) if self._prefix else self._d
+        return sorted(self._prefix + job_id for job_id in jobs if isinstance(job_id, str))
+
+    @contextmanager
+    def _leaving(self, key: str) -> Iterator[None]:
+        """Skip a job that can't be restored, and log the error once (rule 5)."""
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, ReplidictError) and not isinstance(error, DecodingError):
+                raise  # the dict can't be read
+            if self._lost.get(key) != str(error):
+                self._lost[key] = str(error)
+                self._logger.exception('Unable to restore job "%s" here -- leaving it', key)
 
     def _restored(self, key: str, stored: Stored) -> Job:
         if "job" in stored:
@@ -287,7 +320,7 @@ class ReplidictJobStore(BaseJobStore):
     @override
     def remove_all_jobs(self) -> None:
         self._d.barrier()  # this machine's copy may lack the latest jobs of the others
-        self._d.delete_many([key for key, _ in self._d.scan(self._prefix)])
+        self._d.delete_many(self._keys())
 
     def _has_run(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
         """Called when a job that was due at `due` has run. Stores `then` as its next run time, or removes the job if
@@ -316,7 +349,8 @@ class ReplidictJobStore(BaseJobStore):
             else:
                 t[key] = stored | {"next_run_time": _plain(then)}
 
-        self._d.transact(advance)
+        with suppress(DecodingError):  # another process has changed the job since this one restored it
+            self._d.transact(advance)
 
     def _stored(self, job: Job) -> Stored:
         state = job.__getstate__()

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import math
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import limits.aio.storage
@@ -23,7 +23,10 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.contrib.opened import opener
+from replidict.contrib.opened import argument_of, opener
+
+if TYPE_CHECKING:
+    from replidict.aio import AsyncDict
 
 logger = logging.getLogger(__name__)
 
@@ -37,108 +40,9 @@ STEPS = 200
 """How many parts a moving window has. The hits in one part are stored as one number, so that the value stays small."""
 
 
-class _Counters:
-    """The part that both storage classes share: it opens the dict, names the keys and reads them, and contains the
-    functions that run as transactions."""
-
-    def __init__(self, uri: str | None, d: ReplicatedDict[str, Any] | None, arguments: dict[str, Any]) -> None:
-        parts = urlsplit(uri or "")
-        arguments = arguments | {name: _argument(name, text) for name, text in parse_qsl(parts.query)}
-        self.prefix, self.timeout = arguments.pop("prefix"), arguments.pop("timeout")
-        if parts.netloc or (d is None) == (not parts.path):
-            raise ConfigurationError("give a directory of this machine, replidict:///DIRECTORY, or an open dict, d=")
-        self._open = opener(d, unquote(parts.path) or None, self.prefix, arguments)
-
-    def open(self) -> ReplicatedDict[str, Any]:
-        """Return the dict, and open it first if necessary."""
-        try:
-            return self._open()
-        except Exception as error:
-            logger.error("the dict of the rate limits can't be opened: %s", error)  # Flask-Limiter doesn't say why
-            raise
-
-    def fixed(self, key: str) -> str:
-        """Return the dict's key for a fixed window."""
-        return f"{self.prefix}fixed/{key}"
-
-    def moving(self, key: str) -> str:
-        """Return the dict's key for a moving window."""
-        return f"{self.prefix}moving/{key}"
-
-    def sliding(self, key: str, expiry: int, now: float) -> tuple[str, str]:
-        """Return the dict's keys for the previous and the current part of a sliding window."""
-        return TimestampedSlidingWindow.sliding_window_keys(f"{self.prefix}sliding/{key}", expiry, now)
-
-    def all(self) -> list[str]:
-        """Return all keys of this storage."""
-        return [key for key in self.open() if isinstance(key, str) and key.startswith(self.prefix)]
-
-    # -- reading ------------------------------------------------------------------------------------------------------
-
-    def left(self, key: str) -> float:
-        """Return how many seconds are left until a fixed window ends, or 0 if there is no such window."""
-        try:
-            return self.open().ttl(self.fixed(key)) or 0.0
-        except KeyError:
-            return 0.0
-
-    def count(self, key: str) -> int:
-        """Return the number of hits in a fixed window."""
-        return self.open().get(self.fixed(key), 0)
-
-    def moving_window(self, key: str, expiry: int) -> tuple[float, int]:
-        """Return the time of the first hit in a moving window, and the number of hits."""
-        now = time.time()
-        hits = _recent(self.open().get(self.moving(key), []), expiry, now)
-        return hits[0][0] if hits else now, sum(number for _, number in hits)
-
-    def sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        """Return the hits and the remaining seconds of the previous part, followed by those of the current part."""
-        now, d = time.time(), self.open()
-        previous, current = (d.get(part, 0) for part in self.sliding(key, expiry, now))
-        left = expiry - now % expiry
-        return previous, left if previous else 0.0, current, left + expiry
-
-    # -- bodies of transactions ---------------------------------------------------------------------------------------
-
-    def acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
-        """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
-        now, step = time.time(), expiry / STEPS
-        hits = _recent(t.get(self.moving(key), []), expiry, now)
-        if sum(number for _, number in hits) + amount > limit:
-            return False
-        last, number = hits[-1] if hits else (0.0, 0)
-        at = max(now, last)  # the last hit may come from a machine whose clock is ahead
-        if last // step == at // step:
-            hits[-1] = at, number + amount
-        else:
-            hits.append((at, amount))
-        t.set(self.moving(key), hits, ttl=at + expiry - now)
-        return True
-
-    def acquire_sliding(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
-        """Add hits to a sliding window, unless that would exceed the limit. Returns whether they were added."""
-        now = time.time()
-        previous, current = self.sliding(key, expiry, now)
-        count = t.get(current, 0)
-        if math.floor(t.get(previous, 0) * (1 - now % expiry / expiry) + count) + amount > limit:
-            return False
-        t.set(current, count + amount, ttl=2 * expiry)
-        return True
-
-
 def _recent(hits: list[tuple[float, int]], expiry: int, now: float) -> list[tuple[float, int]]:
     """Return the hits that are still inside a moving window, oldest first. Each pair is a time and a number of hits."""
     return [(at, number) for at, number in hits if at > now - expiry]
-
-
-def _argument(name: str, text: str) -> Any:
-    """Convert an argument from a URI's query to the type that `ReplicatedDict` expects."""
-    if name == "peers":
-        return text.split(",")
-    if name == "timeout":
-        return float(text)
-    return {"true": True, "false": False}.get(text, text) if name in ("voter", "insecure", "share") else text
 
 
 class ReplidictStorage(
@@ -183,67 +87,134 @@ class ReplidictStorage(
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        self._counters = _Counters(uri, d, {"prefix": prefix, "timeout": timeout, **arguments})
+        parts = urlsplit(uri or "")
+        arguments = {"prefix": prefix, "timeout": timeout, **arguments}
+        arguments |= {name: argument_of(name, text) for name, text in parse_qsl(parts.query)}
+        self._prefix, self._timeout = arguments.pop("prefix"), arguments.pop("timeout")
+        if parts.netloc or (d is None) == (not parts.path):
+            raise ConfigurationError("give a directory of this machine, replidict:///DIRECTORY, or an open dict, d=")
+        self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments)
+
+    def _open(self) -> ReplicatedDict[str, Any]:
+        """Return the dict, and open it first if necessary."""
+        try:
+            return self._opener()
+        except Exception as error:
+            logger.error("the dict of the rate limits can't be opened: %s", error)  # Flask-Limiter doesn't say why
+            raise
+
+    def _fixed(self, key: str) -> str:
+        """Return the dict's key for a fixed window."""
+        return f"{self._prefix}fixed/{key}"
+
+    def _moving(self, key: str) -> str:
+        """Return the dict's key for a moving window."""
+        return f"{self._prefix}moving/{key}"
+
+    def _sliding(self, key: str, expiry: int, now: float) -> tuple[str, str]:
+        """Return the dict's keys for the previous and the current part of a sliding window."""
+        return self.sliding_window_keys(f"{self._prefix}sliding/{key}", expiry, now)
+
+    def _all(self) -> list[str]:
+        """Return all keys of this storage."""
+        return [key for key in self._open() if isinstance(key, str) and key.startswith(self._prefix)]
 
     @property
     @override
     def base_exceptions(self) -> type[Exception]:
         return ReplidictError
 
+    # -- fixed windows ------------------------------------------------------------------------------------------------
+
     @override
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        name, timeout = self._counters.fixed(key), self._counters.timeout
-        return int(self._counters.open().increment(name, amount, ttl=expiry, timeout=timeout))
+        return int(self._open().increment(self._fixed(key), amount, ttl=expiry, timeout=self._timeout))
 
     @override
     def get(self, key: str) -> int:
-        return self._counters.count(key)
+        return self._open().get(self._fixed(key), 0)
 
     @override
     def get_expiry(self, key: str) -> float:
-        return time.time() + self._counters.left(key)
+        try:
+            left = self._open().ttl(self._fixed(key)) or 0.0
+        except KeyError:
+            left = 0.0
+        return time.time() + left
+
+    # -- moving windows -----------------------------------------------------------------------------------------------
+
+    @override
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return self._open().transact(self._acquire_moving, key, limit, expiry, amount, timeout=self._timeout)
+
+    def _acquire_moving(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
+        """Add hits to a moving window, unless that would exceed the limit. Returns whether they were added."""
+        now, step = time.time(), expiry / STEPS
+        hits = _recent(t.get(self._moving(key), []), expiry, now)
+        if sum(number for _, number in hits) + amount > limit:
+            return False
+        last, number = hits[-1] if hits else (0.0, 0)
+        at = max(now, last)  # the last hit may come from a machine whose clock is ahead
+        if last // step == at // step:
+            hits[-1] = at, number + amount
+        else:
+            hits.append((at, amount))
+        t.set(self._moving(key), hits, ttl=at + expiry - now)
+        return True
+
+    @override
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        now = time.time()
+        hits = _recent(self._open().get(self._moving(key), []), expiry, now)
+        return hits[0][0] if hits else now, sum(number for _, number in hits)
+
+    # -- sliding windows ----------------------------------------------------------------------------------------------
+
+    @override
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return self._open().transact(self._acquire_sliding, key, limit, expiry, amount, timeout=self._timeout)
+
+    def _acquire_sliding(self, t: Transaction[str, Any], key: str, limit: int, expiry: int, amount: int) -> bool:
+        """Add hits to a sliding window, unless that would exceed the limit. Returns whether they were added."""
+        now = time.time()
+        previous, current = self._sliding(key, expiry, now)
+        count = t.get(current, 0)
+        if math.floor(t.get(previous, 0) * (1 - now % expiry / expiry) + count) + amount > limit:
+            return False
+        t.set(current, count + amount, ttl=2 * expiry)
+        return True
+
+    @override
+    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        now, d = time.time(), self._open()
+        previous, current = (d.get(part, 0) for part in self._sliding(key, expiry, now))
+        left = expiry - now % expiry
+        return previous, left if previous else 0.0, current, left + expiry
+
+    @override
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        self._open().delete_many(self._sliding(key, expiry, time.time()), timeout=self._timeout)
+
+    # -- all windows --------------------------------------------------------------------------------------------------
 
     @override
     def check(self) -> bool:
         try:
-            self._counters.open().barrier(timeout=CHECK_TIMEOUT)
+            self._open().barrier(timeout=CHECK_TIMEOUT)
         except ReplidictError:
             return False
         return True
 
     @override
     def reset(self) -> int:
-        d, timeout = self._counters.open(), self._counters.timeout
-        d.barrier(timeout=timeout)  # this machine's copy may lack the latest counters of the others
-        return d.delete_many(self._counters.all(), timeout=timeout)
+        d = self._open()
+        d.barrier(timeout=self._timeout)  # this machine's copy may lack the latest counters of the others
+        return d.delete_many(self._all(), timeout=self._timeout)
 
     @override
     def clear(self, key: str) -> None:
-        names = [self._counters.fixed(key), self._counters.moving(key)]
-        self._counters.open().delete_many(names, timeout=self._counters.timeout)
-
-    @override
-    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        body = self._counters.acquire_moving
-        return self._counters.open().transact(body, key, limit, expiry, amount, timeout=self._counters.timeout)
-
-    @override
-    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        return self._counters.moving_window(key, expiry)
-
-    @override
-    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        body = self._counters.acquire_sliding
-        return self._counters.open().transact(body, key, limit, expiry, amount, timeout=self._counters.timeout)
-
-    @override
-    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        return self._counters.sliding_window(key, expiry)
-
-    @override
-    def clear_sliding_window(self, key: str, expiry: int) -> None:
-        names = self._counters.sliding(key, expiry, time.time())
-        self._counters.open().delete_many(names, timeout=self._counters.timeout)
+        self._open().delete_many([self._fixed(key), self._moving(key)], timeout=self._timeout)
 
 
 class AsyncReplidictStorage(
@@ -267,17 +238,19 @@ class AsyncReplidictStorage(
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        self._counters = _Counters(uri, d, {"prefix": prefix, "timeout": timeout, **arguments})
+        self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, **arguments)
+        self._timeout = self._sync._timeout
         self._is_open = d is not None
 
-    async def _open(self) -> ReplicatedDict[str, Any]:
+    async def _open(self) -> AsyncDict[str, Any]:
         """Return the dict. The first call opens it in another thread, so that the event loop is not blocked."""
         if not self._is_open:
-            await asyncio.to_thread(self._counters.open)
+            await asyncio.to_thread(self._sync._open)
             self._is_open = True
-        d = self._counters.open()
-        await d.aio.get("", timeout=self._counters.timeout)  # waits until this process has a copy of the dict
-        return d
+        a = self._sync._open().aio
+        # Wait until this process has a copy of the dict. No value is stored under the bare prefix, so none is decoded.
+        await a.get(self._sync._prefix, timeout=self._timeout)
+        return a
 
     @property
     @override
@@ -286,60 +259,60 @@ class AsyncReplidictStorage(
 
     @override
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        name, timeout = self._counters.fixed(key), self._counters.timeout
-        return int(await (await self._open()).aio.increment(name, amount, ttl=expiry, timeout=timeout))
+        a = await self._open()
+        return int(await a.increment(self._sync._fixed(key), amount, ttl=expiry, timeout=self._timeout))
 
     @override
     async def get(self, key: str) -> int:
         await self._open()
-        return self._counters.count(key)
+        return self._sync.get(key)
 
     @override
     async def get_expiry(self, key: str) -> float:
         await self._open()
-        return time.time() + self._counters.left(key)
+        return self._sync.get_expiry(key)
+
+    @override
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        a, body = await self._open(), self._sync._acquire_moving
+        return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
+
+    @override
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        await self._open()
+        return self._sync.get_moving_window(key, limit, expiry)
+
+    @override
+    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        a, body = await self._open(), self._sync._acquire_sliding
+        return await a.transact(body, key, limit, expiry, amount, timeout=self._timeout)
+
+    @override
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        await self._open()
+        return self._sync.get_sliding_window(key, expiry)
+
+    @override
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        a = await self._open()
+        await a.delete_many(self._sync._sliding(key, expiry, time.time()), timeout=self._timeout)
 
     @override
     async def check(self) -> bool:
         try:
             async with asyncio.timeout(CHECK_TIMEOUT):
-                await (await self._open()).aio.barrier()
+                await (await self._open()).barrier()
         except (ReplidictError, TimeoutError):
             return False
         return True
 
     @override
     async def reset(self) -> int:
-        d, timeout = await self._open(), self._counters.timeout
-        await d.aio.barrier(timeout=timeout)
-        return await d.aio.delete_many(self._counters.all(), timeout=timeout)
+        a = await self._open()
+        await a.barrier(timeout=self._timeout)
+        return await a.delete_many(self._sync._all(), timeout=self._timeout)
 
     @override
     async def clear(self, key: str) -> None:
-        d, names = await self._open(), [self._counters.fixed(key), self._counters.moving(key)]
-        await d.aio.delete_many(names, timeout=self._counters.timeout)
-
-    @override
-    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        d, body = await self._open(), self._counters.acquire_moving
-        return await d.aio.transact(body, key, limit, expiry, amount, timeout=self._counters.timeout)
-
-    @override
-    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        await self._open()
-        return self._counters.moving_window(key, expiry)
-
-    @override
-    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        d, body = await self._open(), self._counters.acquire_sliding
-        return await d.aio.transact(body, key, limit, expiry, amount, timeout=self._counters.timeout)
-
-    @override
-    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        await self._open()
-        return self._counters.sliding_window(key, expiry)
-
-    @override
-    async def clear_sliding_window(self, key: str, expiry: int) -> None:
-        d, names = await self._open(), self._counters.sliding(key, expiry, time.time())
-        await d.aio.delete_many(names, timeout=self._counters.timeout)
+        a = await self._open()
+        await a.delete_many([self._sync._fixed(key), self._sync._moving(key)], timeout=self._timeout)

@@ -90,6 +90,19 @@ def opener(
     return lambda: given
 
 
+def argument_of(name: str, value: Any) -> Any:
+    """Convert an argument from a URI to the type that `ReplicatedDict` expects. A value that is not a str is returned
+    unchanged, and so is one that `ReplicatedDict` will refuse."""
+    if isinstance(value, str):
+        if name == "peers":
+            return [each for each in value.split(",") if each]
+        if name == "timeout":
+            return float(value)
+        if name in ("voter", "insecure", "share"):
+            return {"true": True, "false": False}.get(value.lower(), value)
+    return value
+
+
 class ErrorsWithoutKeys:
     """A context manager that re-raises each `EncodingError` with a message that doesn't name the key.
 

@@ -31,6 +31,13 @@ GAUGES = {
     "digest_index": "Last log entry for which this node's digest was computed",
     "differing": "Members whose state is known to differ from this node's",
 }
+COUNTERS = {
+    "scrub_passes": "How often this node read its whole file in the background",
+    "scrub_bytes": "Bytes that this node read of its file in the background",
+    "expired": "Keys and leases that this node saw expire",
+    "entries_deleted": "Log entries that conflicted with a leader's",
+    "entries_resent": "Log entries that this leader sent more than once",
+}
 
 
 class Collector(registry.Collector):
@@ -59,12 +66,8 @@ class Collector(registry.Collector):
         status = self._dict.status()
         for name, meaning in GAUGES.items():
             yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
-        yield CounterMetricFamily(
-            "replidict_scrub_passes", "How often this node read its whole file in the background", status.scrub_passes
-        )
-        yield CounterMetricFamily(
-            "replidict_scrub_bytes", "Bytes that this node read of its file in the background", status.scrub_bytes
-        )
+        for name, meaning in COUNTERS.items():
+            yield CounterMetricFamily(f"replidict_{name}", meaning, getattr(status, name))
         if status.room_bytes is not None:
             yield GaugeMetricFamily(
                 "replidict_room_bytes", "Bytes that this node may still store on its disk", status.room_bytes
@@ -76,15 +79,6 @@ class Collector(registry.Collector):
                 status.certificate_ends,
             )
         yield GaugeMetricFamily("replidict_lock_waiters", "Requests that wait for a lock or a permit", status.waiting)
-        yield CounterMetricFamily("replidict_expired", "Keys and leases that this node saw expire", status.expired)
-        yield CounterMetricFamily(
-            "replidict_entries_deleted",
-            "Log entries that conflicted with a leader's",
-            status.entries_deleted,
-        )
-        yield CounterMetricFamily(
-            "replidict_entries_resent", "Log entries that this leader sent more than once", status.entries_resent
-        )
         yield GaugeMetricFamily("replidict_has_leader", "Whether this node knows a leader", status.leader is not None)
         yield GaugeMetricFamily("replidict_peers", "Other members", len(status.peers))
         yield GaugeMetricFamily("replidict_peers_connected", "Other members it is connected to", len(status.connected))

@@ -39,6 +39,7 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
+from replidict.contrib.opened import argument_of
 
 GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
 """`GROUPS` and `MEMBERS` are prefixes of keys in the dict. `LOCKS` and `LEADERS` are prefixes of the names of locks."""
@@ -87,14 +88,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     def __init__(self, member_id: bytes, parsed_url: Any, options: dict[str, Any]) -> None:
         super().__init__(_bytes(member_id), parsed_url, options)
-        arguments = utils.collapse(options)
+        arguments = {name: argument_of(name, value) for name, value in utils.collapse(options).items()}
         self._ttl = float(arguments.pop("timeout", TTL))
-        if isinstance(arguments.get("peers"), str):
-            arguments["peers"] = [each for each in arguments["peers"].split(",") if each]
-        for name in ("voter", "insecure"):
-            if isinstance(arguments.get(name), str):
-                # Strings other than "true" and "false" are kept, so that `ReplicatedDict` rejects them.
-                arguments[name] = {"true": True, "false": False}.get(arguments[name].lower(), arguments[name])
         self._host, self._path, self._arguments = parsed_url.netloc, parsed_url.path, arguments
         self._leading: dict[bytes, Lock] = {}
         self._acquired: set[Lock] = set()
@@ -198,10 +193,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 raise coordination.MemberAlreadyExist(group_id, self._member_id)
             t.set(key, capabilities, lease=self._lease)
 
-        with self._joining:
-            self._decide(join)
-            self._joined_groups.add(_bytes(group_id))
-            self._joined[_bytes(group_id)] = capabilities
+        self._write_member(group_id, capabilities, join)
 
     @override
     @_answered
@@ -223,9 +215,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 raise coordination.MemberNotJoined(group_id, self._member_id)
             t.set(key, capabilities, lease=self._lease)
 
-        with self._joining:
-            self._decide(write)
-            self._joined[_bytes(group_id)] = capabilities
+        self._write_member(group_id, capabilities, write)
 
     @override
     @_answered
@@ -254,6 +244,22 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @_answered
     def get_member_info(self, group_id: bytes, member_id: bytes) -> dict[str, Any]:
         return {"capabilities": self.get_member_capabilities(group_id, member_id).get()}
+
+    def _write_member(
+        self, group_id: bytes, capabilities: Capabilities | None, write: Callable[[Transaction[str, Any]], None]
+    ) -> None:
+        """Write this member's key, and remember the membership, so that `heartbeat` can restore it. This also happens
+        if the outcome of the write is unknown."""
+        with self._joining:
+            unknown: OutcomeUnknown | None = None
+            try:
+                self._decide(write)
+            except OutcomeUnknown as error:
+                unknown = error
+            self._joined_groups.add(_bytes(group_id))
+            self._joined[_bytes(group_id)] = capabilities
+            if unknown is not None:
+                raise unknown
 
     def _decide(self, write: Callable[[Transaction[str, Any]], None]) -> None:
         self._d.barrier()  # rule 3

@@ -7,8 +7,8 @@ import dataclasses
 import hmac
 import json
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
@@ -22,16 +22,16 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from replidict.aio.async_dict import AsyncDict
+from replidict.aio.async_dict import AsyncDict, catch_up, commit
 from replidict.api.internals import dict_of, options_of
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.api.transact import commit_on, texts_in_order
-from replidict.api.views import Versioned
+from replidict.api.transact import texts_in_order
 from replidict.contrib.prometheus import Collector
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, OutcomeUnknown
 from replidict.http.limits import Bodies, Bulkhead
 from replidict.http.problems import HANDLERS, Problem
 from replidict.http.requests import (
+    Condition,
     Page,
     Reading,
     body_of,
@@ -94,7 +94,7 @@ class Guard:
         try:
             await self._app(scope, receive, noting)
         # The server cancels the requests that are still in progress when its shutdown timeout expires. If a request was
-        # writing, `Bulkhead.run` raises `OutcomeUnknown` instead.
+        # writing, `_written` raises `OutcomeUnknown` instead.
         except asyncio.CancelledError:
             if not started:
                 await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
@@ -218,8 +218,8 @@ def _route(path: str) -> str:
 #
 # Rules:
 #
-# 1. Nothing blocks the event loop. Calls that may have to wait for a majority or for the disk are made in the threads
-#    of a `Bulkhead`.
+# 1. Nothing blocks the event loop. What may have to wait for a majority is awaited. Other calls that take time are made
+#    in the threads of a `Bulkhead`.
 # 2. The condition of a write is checked atomically with the write: `If-Match` calls `replace`, and `If-None-Match: *`
 #    calls `add`. Conditional deletes are refused, because the dict has no such operation.
 # 3. An ETag is the revision of the value. It is left out if the revision is unknown.
@@ -249,20 +249,19 @@ class Endpoints:
     """The endpoints for one dict."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
-        self._dict, options = d, options_of(d)
+        self._dict, self._aio, options = d, d.aio, options_of(d)
         self._max_key_bytes = options.max_key_bytes
         # An encoded value is up to 5 bytes longer than the body, because it includes the type and length.
         self._bodies = Bodies(options.max_value_bytes - 5)
-        self._waiting = Bulkhead("waiting", 64, 192)
         self._listing = Bulkhead("listing", 1, 15)
-        self._probing = Bulkhead("probing", 2, 14)
+        self._asking = Bulkhead("asking", 8, 56)
         self.watches = Watches(d)
         self.live = Live(d)
         self.metrics = Metrics(d)
 
     def close(self) -> None:
         """Close the bulkheads, so that they don't start any new calls."""
-        for bulkhead in (self._waiting, self._listing, self._probing, self.live.bulkhead):
+        for bulkhead in (self._listing, self._asking, self.live.bulkhead):
             bulkhead.close()
 
     # -- keys and values ----------------------------------------------------------------------------------------------
@@ -283,13 +282,11 @@ class Endpoints:
     async def _get(self, request: Request, key: str) -> Response:
         reading = reading_of(parameters_of(request, _READING))
         condition = condition_of(request)
-        if reading.local:
-            seen = await self._dict.aio.versioned(key, timeout=reading.timeout)
-        else:
-            seen = await self._waiting.run(lambda left: self._seen(key, reading, left), reading.timeout)
+        await self._catch_up(reading)
+        seen = await self._aio.versioned(key, timeout=reading.timeout)
         if condition is not None and not condition.holds(None if seen is None else seen.revision):
             if not condition.negated or seen is None:
-                raise _unmet(key)
+                raise _unmet(key, condition)
             return Response(status_code=304, headers=_headers(seen.revision))
         if seen is None:
             raise _absent(key)
@@ -297,16 +294,9 @@ class Endpoints:
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
 
-    def _seen(self, key: str, reading: Reading, left: float) -> Versioned[Any] | None:
-        self._catch_up(reading, left)
-        return self._dict.versioned(key)
-
-    def _catch_up(self, reading: Reading, left: float) -> None:
+    async def _catch_up(self, reading: Reading) -> None:
         """Wait until this node's copy is as recent as the request demands."""
-        if reading.linearizable:
-            self._dict.barrier(timeout=left)
-        elif reading.max_staleness is not None:
-            self._dict.get("", max_staleness=reading.max_staleness, timeout=left)
+        await catch_up(self._aio, reading.linearizable, reading.max_staleness, reading.timeout)
 
     async def _put(self, request: Request, key: str) -> Response:
         parameters = parameters_of(request, {"timeout", "ttl"})
@@ -318,27 +308,23 @@ class Endpoints:
             )
         if "Content-Range" in request.headers:
             raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
-        d = self._dict
+        aio = self._aio
         async with self._bodies.read(request) as body:
             value = value_of(body, request.headers.get("Content-Type", ""))
             if condition is None:
-                revision = await self._waiting.run(
-                    lambda left: d.set(key, value, ttl=ttl, timeout=left), timeout, writes=True
-                )
+                revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
                 return Response(status_code=204, headers={"ETag": f'"{revision}"'})
-            if condition.negated:
-                if not condition.any:
-                    raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
-                done = await self._waiting.run(
-                    lambda left: d.add(key, value, ttl=ttl, timeout=left), timeout, writes=True
-                )
-            else:
+            if not condition.negated:
                 known = condition.revision
-                done = known is not None and await self._waiting.run(
-                    lambda left: d.replace(key, value, revision=known, ttl=ttl, timeout=left), timeout, writes=True
+                done = known is not None and await _written(
+                    aio.replace(key, value, revision=known, ttl=ttl, timeout=timeout)
                 )
+            elif condition.any:
+                done = await _written(aio.add(key, value, ttl=ttl, timeout=timeout))
+            else:
+                raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
         if not done:
-            raise _unmet(key)
+            raise _unmet(key, condition)
         return Response(status_code=201 if condition.negated else 204)
 
     async def _delete(self, request: Request, key: str) -> Response:
@@ -348,8 +334,7 @@ class Endpoints:
                 "conditional-delete",
                 "it can't be done in one step; PUT a value that marks it as deleted, with If-Match",
             )
-        gone = await self._waiting.run(lambda left: self._dict.delete(key, timeout=left), timeout, writes=True)
-        if not gone:
+        if not await _written(self._aio.delete(key, timeout=timeout)):
             raise _absent(key)
         return Response(status_code=204)
 
@@ -359,10 +344,8 @@ class Endpoints:
             raise Problem("bad-argument", "POST adds to a number: give increment=1, for instance")
         _refuse_condition(request)
         by, default = (number_of(parameters.get(name, "0"), name) for name in ("increment", "default"))
-        d, timeout = self._dict, timeout_of(parameters)
-        value = await self._waiting.run(
-            lambda left: _added(lambda: d.increment(key, by, default=default, timeout=left)), timeout, writes=True
-        )
+        with _adding():
+            value = await _written(self._aio.increment(key, by, default=default, timeout=timeout_of(parameters)))
         body, content_type = body_of(value)
         return Response(body, headers={"Content-Type": content_type})
 
@@ -372,18 +355,16 @@ class Endpoints:
         _refuse_condition(request)
         async with self._bodies.read(request) as body:
             asked = transaction_of(body)
-            commit = commit_on(self._dict)
-            _added(lambda: asked.add_to(commit))
-            revision = await self._waiting.run(lambda left: _added(lambda: commit.send(left)), timeout, writes=True)
+            with _adding():
+                revision = await _written(commit(self._aio, asked.add_to, timeout))
         return JSONResponse({"revision": revision})
 
     async def list(self, request: Request) -> Response:
         """GET /kv."""
         parameters = parameters_of(request, _READING | {"prefix", "limit", "after"})
         reading, page = reading_of(parameters), page_of(parameters)
-        if not reading.local:
-            await self._waiting.run(lambda left: self._catch_up(reading, left), reading.timeout)
-        body = await self._listing.run(lambda _: self._page(page), reading.timeout)
+        await self._catch_up(reading)
+        body = await self._listing.run(lambda: self._page(page), reading.timeout)
         return Response(body, media_type="application/json")
 
     def _page(self, page: Page) -> bytes:
@@ -415,13 +396,13 @@ class Endpoints:
     async def members(self, request: Request) -> Response:
         """GET /members."""
         parameters_of(request, set())
-        members = await self._waiting.run(lambda _: self._dict.members(), MEMBERS_WITHIN)
+        members = await self._asking.run(self._dict.members, MEMBERS_WITHIN)
         return JSONResponse({"members": [dataclasses.asdict(member) for member in members]})
 
     async def locks(self, request: Request) -> Response:
         """GET /locks."""
         parameters_of(request, set())
-        locks = await self._waiting.run(lambda _: self._dict.locks(), MEMBERS_WITHIN)
+        locks = await self._asking.run(self._dict.locks, MEMBERS_WITHIN)
         return JSONResponse({"locks": [dataclasses.asdict(lock) for lock in locks]})
 
     async def healthz(self, request: Request) -> Response:
@@ -433,8 +414,7 @@ class Endpoints:
     async def readyz(self, request: Request) -> Response:
         """GET /readyz: whether there is a leader and this node has applied all writes that were acknowledged before the
         request."""
-        ready = await self._probing.run(lambda left: self._dict.wait_ready(left), READY_WITHIN)
-        if not ready:
+        if not await self._aio.wait_ready(READY_WITHIN):
             raise Problem("not-ready", f"no majority confirmed within {READY_WITHIN:g} s that this node is up to date")
         return JSONResponse({"status": "ready"})
 
@@ -501,11 +481,21 @@ def _refuse_condition(request: Request) -> None:
         raise Problem("bad-argument", "a POST takes no If-Match or If-None-Match: POST /transaction has `compare`")
 
 
-def _added(call: Callable[[], Returned]) -> Returned:
-    """Run `call`, which may increment a value, and return its result. Raises `Problem` if the value can't be
-    incremented."""
+async def _written(write: Coroutine[Any, Any, Returned]) -> Returned:
+    """Wait for a write, and return its result. Raises `OutcomeUnknown` if the server stops before the write is done."""
     try:
-        return call()
+        return await write
+    except asyncio.CancelledError:
+        raise OutcomeUnknown(
+            "this node is being stopped, and this write was under way: it may or may not be done"
+        ) from None
+
+
+@contextmanager
+def _adding() -> Iterator[None]:
+    """Raise `Problem` if a value can't be incremented."""
+    try:
+        yield
     except EncodingError:
         raise
     except (TypeError, OverflowError) as error:
@@ -520,8 +510,14 @@ def _absent(key: str) -> Problem:
     return Problem("key-absent", f"{_brief(key)} is not in the dict")
 
 
-def _unmet(key: str) -> Problem:
-    return Problem("precondition-failed", f"{_brief(key)} is absent, present or at another revision: check with GET")
+def _unmet(key: str, condition: Condition) -> Problem:
+    why = f"{_brief(key)} is absent, present or at another revision: check with GET"
+    if any(weak for weak, _ in condition.tags):
+        why = (
+            "If-Match can't compare a weak ETag (W/), which GET returns through a proxy that compresses: send the ETag "
+            "without the W/"
+        )
+    return Problem("precondition-failed", why)
 
 
 def _brief(key: str) -> str:

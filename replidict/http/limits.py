@@ -9,7 +9,6 @@ from typing import TypeVar
 
 from starlette.requests import Request
 
-from replidict.errors import OutcomeUnknown
 from replidict.http.problems import Problem
 from replidict.threads import Call, Workers, clock
 
@@ -79,9 +78,8 @@ class Bodies:
 #
 # Bounded thread pools for calls that may block. If a pool's queue is full, further calls are refused at once.
 #
-# Each kind of work has its own pool (a bulkhead), so that writes waiting for a majority don't delay health checks.
-# Only one request lists keys at a time, because listing holds the GIL most of the time, which slows down the node's
-# thread.
+# Each kind of work has its own pool (a bulkhead), so that it can't delay the others. Only one request lists keys at a
+# time, because listing holds the GIL most of the time, which slows down the node's thread.
 
 
 Returned = TypeVar("Returned")
@@ -94,24 +92,20 @@ class Bulkhead:
         self._pool = Workers(f"replidict http {name}", threads)
         self._room = threads + waiting
 
-    async def run(self, call: Callable[[float], Returned], seconds: float, *, writes: bool = False) -> Returned:
-        """Run `call` in a thread of the pool and return its result. `seconds` is the time limit, which includes the
-        time in the queue. `call` gets one argument: how many of these seconds are left when it begins.
+    async def run(self, call: Callable[[], Returned], seconds: float) -> Returned:
+        """Run `call` in a thread of the pool and return its result.
 
-        Raises whatever `call` raises, or `Problem` if the queue is full or no thread is free within `seconds`.
-
-        Pass `writes=True` if `call` writes to the dict. If the task is then cancelled after `call` has begun,
-        `OutcomeUnknown` is raised instead of `CancelledError`.
+        Raises whatever `call` raises, or `Problem` if the queue is full or no thread is free within `seconds` (0: no
+        limit).
         """
         if self._room == 0:
             raise Problem("busy", "this node is handling too many requests")
         deadline = clock() + seconds
 
         def begin() -> Returned:
-            left = deadline - clock()
-            if left <= 0 < seconds:
+            if seconds and clock() >= deadline:
                 raise Problem("busy", f"this request did not begin within {seconds:g} s: others are still in progress")
-            return call(max(left, 0.0))
+            return call()
 
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
@@ -131,11 +125,7 @@ class Bulkhead:
             await done
             return under_way.result()
         except asyncio.CancelledError:
-            begun = not under_way.withdraw()
-            if begun and writes:  # `call` may have written to the dict
-                raise OutcomeUnknown(
-                    "this node is being stopped, and this write was under way: it may or may not be done"
-                ) from None
+            under_way.withdraw()
             raise
         finally:
             self._room += 1

@@ -51,11 +51,6 @@ class Reading:
     max_staleness: float | None
     timeout: float
 
-    @property
-    def local(self) -> bool:
-        """Whether the node's own copy can be read without waiting."""
-        return not self.linearizable and self.max_staleness is None
-
 
 @dataclass(frozen=True)
 class Page:

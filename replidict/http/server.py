@@ -132,6 +132,7 @@ class LimitedConnection(H11Protocol):
         self._refused = False
         self._heard_all = False
         self._since = 0.0  # when the server began to wait for the client
+        self._unsent = 0  # how many bytes of the response were left at the last check
         self._dropped = 0
         self._check: asyncio.TimerHandle | None = None
 
@@ -226,9 +227,11 @@ class LimitedConnection(H11Protocol):
 
     def _look(self) -> None:
         self._look_again()
-        unsent = self.transport.get_write_buffer_size()
-        if self.cycle is not None and self.cycle.response_started and not self._answered and not unsent:
-            self._since = self.loop.time()  # the client has read everything sent so far
+        before, self._unsent = self._unsent, self.transport.get_write_buffer_size()
+        unsent = self._unsent
+        under_way = self.cycle is not None and self.cycle.response_started and not self._answered
+        if unsent < before or (under_way and not unsent):
+            self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
         waited = self.loop.time() - self._since
         idle = self.timeout_keep_alive_task is not None and not self.conn.trailing_data[0]
         if unsent > 0:

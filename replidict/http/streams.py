@@ -17,6 +17,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 from typing_extensions import override
 
+from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch
 from replidict.api.internals import disk_bytes_of, recent_of, runs_node
 from replidict.api.replicated_dict import ReplicatedDict
@@ -102,7 +103,7 @@ class Watches:
             raise Problem("bad-argument", f"after={after[:40]!r}: must be a revision, as the ids of events are")
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
-        await self._dict.aio.get("")  # a process that is attached to a node may have to wait for its copy of the dict
+        await catch_up(self._dict.aio)  # a process that is attached to a node may have to wait for its copy of the dict
         if self._open >= MAX_WATCHES:
             raise Problem("busy", f"{MAX_WATCHES} clients watch this node, its maximum: try another node")
         revision = None if after is None else int(after)
@@ -240,7 +241,7 @@ class Live:
     async def _or(self, before: Any, call: Callable[[], Any]) -> Any:
         """Run `call` in a thread. Returns its result, or `before` if it fails."""
         with contextlib.suppress(Problem, ReplidictError):
-            return await self.bulkhead.run(lambda _: call(), WITHIN)
+            return await self.bulkhead.run(call, WITHIN)
         return before
 
     def _said(self) -> str:

@@ -32,10 +32,6 @@ class ClusterClock:
         self.deadlines: dict[tuple[Kind, int], int] = {}
         self._heap: list[tuple[int, Kind, int]] = []  # may contain deadlines that are no longer in `deadlines`
 
-    def __len__(self) -> int:
-        """The number of deadlines."""
-        return len(self.deadlines)
-
     @property
     def next_deadline(self) -> int | None:
         """The earliest deadline, or None."""
@@ -44,15 +40,11 @@ class ClusterClock:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
-    def deadline(self, kind: Kind, number: int) -> int | None:
-        """Return the deadline of a key, lease or job, or None."""
-        return self.deadlines.get((kind, number))
-
-    def copy(self) -> ClusterClock:
-        """Return a snapshot of the time and the deadlines, for reading only."""
-        copied = ClusterClock()
-        copied.now, copied.deadlines = self.now, self.deadlines.copy()
-        return copied
+    @property
+    def none_before(self) -> int:
+        """A time before which no deadline passes. Any thread may read this."""
+        first = self._heap[:1]
+        return first[0][0] if first else LATEST
 
     def set(self, kind: Kind, number: int, deadline: int | None) -> None:
         """Set or remove a deadline."""
@@ -63,17 +55,16 @@ class ClusterClock:
         self.deadlines[kind, number] = deadline
         heapq.heappush(self._heap, (deadline, kind, number))
         if len(self._heap) > 2 * len(self.deadlines) + 64:
-            self._heap = [(due, *what) for what, due in self.deadlines.items()]
-            heapq.heapify(self._heap)
+            self._heap = sorted((due, *what) for what, due in self.deadlines.items())  # a sorted list is a heap
 
     def due(self, milliseconds: int) -> list[tuple[Kind, int]]:
         """Return the deadlines that `advance` would remove, in order."""
-        found = []
-        while (deadline := self.next_deadline) is not None and deadline <= milliseconds:
-            found.append(heapq.heappop(self._heap))
-        for each in found:
-            heapq.heappush(self._heap, each)
-        return [(kind, number) for _, kind, number in found]
+        heap, found, places = self._heap, set[tuple[int, Kind, int]](), [0]
+        for place in places:  # no item of the heap is earlier than the one above it
+            if place < len(heap) and heap[place][0] <= milliseconds:
+                found.add(heap[place])
+                places += (2 * place + 1, 2 * place + 2)
+        return [(kind, number) for due, kind, number in sorted(found) if self.deadlines.get((kind, number)) == due]
 
     def advance(self, milliseconds: int) -> list[tuple[Kind, int]]:
         """Advance the clock. Removes the deadlines that have passed, and returns them in order."""

@@ -268,7 +268,7 @@ class _PartlyEncoded:
         position = len(self.wired)
         if self.kind is not dict:
             return f"[{position}]"
-        return f"[{_brief(self.parts[position - 1])}]" if position % 2 else f"<key {position // 2}>"
+        return f"[{brief(self.parts[position - 1])}]" if position % 2 else f"<key {position // 2}>"
 
     def close(self, depth: int) -> Any:
         """Return the encoded container. All its parts must already be encoded."""
@@ -425,14 +425,6 @@ def _name(kind: type) -> str:
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _brief(key: object) -> str:
-    try:
-        text = repr(key)
-    except ValueError:  # an int with more digits than Python converts to str
-        return "..."
-    return text if len(text) <= 60 else text[:57] + "..."
-
-
 # Keys.
 
 _UNHASHABLE: Final = frozenset({list, dict, set, bytearray})
@@ -477,18 +469,14 @@ def value_of(decode: Callable[[bytes], Any], key: object, data: bytes) -> Any:
     except MemoryError:
         raise
     except Exception as error:  # including KeyError, which the program would take for a missing key
+        # `format_exception_only` works even if str(error) raises.
+        why = str(error) if isinstance(error, EncodingError) else "".join(format_exception_only(error)).strip()
         raise DecodingError(
-            f"the value of key {brief(key)} can't be decoded on this machine: {_why(error)}. Nothing was changed: read "
+            f"the value of key {brief(key)} can't be decoded on this machine: {why}. Nothing was changed: read "
             "it where it can be decoded, or remove it unread with del or delete",
             key,
             data,
         ) from error
-
-
-def _why(error: BaseException | None) -> str:
-    if isinstance(error, EncodingError):
-        return str(error)
-    return "".join(format_exception_only(error)).strip()  # works even if str(error) raises
 
 
 # -- jsonable ---------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ Rules:
 
 1. A command describes a change completely. Its keys and values are already encoded.
 2. Tags are never reused. Fields are only added at the end, with a default, so that old logs stay readable.
-3. `decode` raises `UnknownCommand` for commands of later releases. Any other error, such as `MemoryError`, is a problem
+3. `decode` raises `ValueError` for commands of later releases. Any other error, such as `MemoryError`, is a problem
    with this machine, not with the command.
 """
 
@@ -189,12 +189,14 @@ class FinishJob(_Operation, frozen=True, tag=48):
 
 
 class AdoptEntries(_Operation, frozen=True, tag=49):
-    """Turn existing keys that look like entries (`prefix` followed by 16 digits) into a stream, or into a queue if
-    `jobs` is True. This is needed after an import, for instance. Does nothing if the prefix already has a stream or
+    """Create a stream, or a queue if `jobs` is True. Existing keys that look like its entries (`prefix` followed by 16
+    digits) belong to it. They may have been imported, for instance. Does nothing if the prefix already has a stream or
     queue."""
 
     prefix: str
     jobs: bool
+    empty_at: int = 0
+    """A revision at which no key had this prefix, so that only later keys have to be searched. 0 if none is known."""
 
 
 class Transact(_Operation, frozen=True, tag=30):
@@ -445,9 +447,7 @@ LEVEL_OF: dict[type, int] = {
 level. Once a level is released, its entries here never change: see `tests/test_released_commands.py`."""
 
 encode = msgspec.msgpack.Encoder().encode
-_decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
-
-
+decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
 _decode_operation: Callable[[bytes], Operation] = msgspec.msgpack.Decoder(Operation).decode
 
 
@@ -462,23 +462,11 @@ def check(operation: Operation) -> None:
         ) from error
 
 
-class UnknownCommand(Exception):
-    """This release does not know the command."""
-
-
-def decode(data: bytes) -> Command:
-    """Decode the content of a log entry. Raises `UnknownCommand` if this release does not know the command."""
-    try:
-        return _decode(data)
-    except ValueError as error:  # msgspec's own errors, and invalid UTF-8
-        raise UnknownCommand(str(error)) from error
-
-
 def decode_at(index: int, data: bytes) -> Command:
     """Decode the log entry at `index`. If this release does not know the command, this raises `StorageError`, which
     stops the node."""
     try:
-        return _decode(data)
+        return decode(data)
     except ValueError as error:
         raise StorageError(
             f"entry {index} of the log is a command that this release does not know, so a newer one wrote it: {error}. "
@@ -523,5 +511,5 @@ def may_be_proposed(data: bytes) -> bool:
     must be able to decode it."""
     try:
         return isinstance(decode(data), Batch | OpenSession)
-    except (UnknownCommand, RecursionError):
+    except (ValueError, RecursionError):
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Literal
 
 import msgspec
 
@@ -97,14 +97,12 @@ class LockTable:
         elif lock.permits != permits:
             raise OtherKind(f"{name!r} is {_kind(lock.permits)}, as long as anyone holds it, not {_kind(permits)}")
         request = ticket.request
-        if request in lock.holders:
-            return lock.holders[request].token
-        if request not in lock.queue:
+        if request not in lock.holders and request not in lock.queue:
             lock.queue[request] = ticket
             self._of_lease.setdefault(ticket.lease, {})[request] = name
             self._settle(name, lock)
-            if request in lock.holders:
-                return lock.holders[request].token
+        if request in lock.holders:
+            return lock.holders[request].token
         if wait:
             return None
         # No other request has to be granted now, because this one was the last in the queue.
@@ -143,15 +141,13 @@ class LockTable:
             for request, name in list(self._of_lease.get(lease, {}).items()):
                 self._leave(self.by_name[name], request)
                 touched.add(name)
+            self._of_lease.pop(lease, None)
         for name in sorted(touched):
             self._settle(name, self.by_name[name])
 
     def _leave(self, lock: LockRecord, request: int) -> None:
         ticket = lock.holders.pop(request, None) or lock.queue.pop(request)
-        of_lease = self._of_lease[ticket.lease]
-        del of_lease[request]
-        if not of_lease:
-            del self._of_lease[ticket.lease]
+        del self._of_lease[ticket.lease][request]
 
     def _settle(self, name: str, lock: LockRecord) -> None:
         while (ticket := lock.next()) is not None:
@@ -209,36 +205,28 @@ def _kind(permits: int) -> str:
 #    process that is gone.
 
 
-Remove = Callable[[list[Hashable], bool], None]
-"""A function that removes keys as one change. Its second argument is True if the keys have expired."""
-
-
 class CoordinationState:
     """The clock, the leases, the locks and the queues of a state machine."""
 
-    def __init__(self, remove: Remove) -> None:
+    def __init__(self, remove: Callable[[Iterable[Hashable], Literal["delete", "expire"]], None]) -> None:
+        """`remove` removes keys as one change of this kind."""
         self._remove = remove
-        self._dirty: set[str] = set()
+        self.dirty: set[str] = set()
+        """The names of the rows that have changed since the state machine last took the changes."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
-        self._clear()
-
-    def _clear(self) -> None:
-        self.clock = ClusterClock()
-        self.leases = LeaseTable(self.clock, self._dirty)
-        self.locks = LockTable(self.clock, self._dirty)
-        self.queues = QueueTable(self.clock, self._dirty)
+        self.load({}, dict)
 
     # -- commands and operations --------------------------------------------------------------------------------------
 
     def tick(self, tick: cmd.Tick) -> None:
         """Advance the clock, and remove keys and leases that have expired."""
         if tick.milliseconds > self.clock.now:
-            self._dirty.add("clock")
+            self.dirty.add("clock")
         if tick.token > self.locks.token:
             self.locks.token = tick.token
             self.queues.skip()
-            self._dirty.add("token")
+            self.dirty.add("token")
         due = self.clock.advance(tick.milliseconds)
         if not due:
             return
@@ -253,29 +241,20 @@ class CoordinationState:
                 leases.append(number)
                 keys.update(dict.fromkeys(self.leases.end(number)))
         self.expired += len(keys) + len(leases)
-        self._end(leases, list(keys), expired=True)
-        self.queues.end(leases, rested)
+        self._end(leases, list(keys), "expire", rested)
 
-    def _end(self, leases: list[int], keys: list[Hashable], *, expired: bool) -> None:
+    def _end(
+        self, leases: list[int], keys: list[Hashable], kind: Literal["delete", "expire"], rested: Iterable[int] = ()
+    ) -> None:
         if keys:
-            self._remove(keys, expired)
+            self._remove(keys, kind)
         self.locks.end(leases)
-
-    def open_lease(self, op: cmd.OpenLease) -> cmd.Result:
-        """Apply `OpenLease`."""
-        self.leases.grant(op.lease, op.ttl_ms)
-        return True
-
-    def renew_leases(self, op: cmd.RenewLeases) -> cmd.Result:
-        """Apply `RenewLeases`."""
-        return sum([self.leases.renew(lease) for lease in op.leases])
+        self.queues.end(leases, rested)
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
         """Apply `EndLeases`."""
         leases = [lease for lease in dict.fromkeys(op.leases) if lease in self.leases.open]
-        keys = [key for lease in leases for key in self.leases.end(lease)]
-        self._end(leases, keys, expired=False)
-        self.queues.end(leases, ())
+        self._end(leases, [key for lease in leases for key in self.leases.end(lease)], "delete")
         return len(leases)
 
     def acquire(self, op: cmd.Acquire) -> cmd.Result:
@@ -294,52 +273,19 @@ class CoordinationState:
         self.leases.renew(op.lease)
         return result
 
-    def give_back_job(self, op: cmd.GiveBackJob) -> cmd.Result:
-        """Apply `GiveBackJob`."""
-        return self.queues.give_back(op.request, op.rest_ms)
-
-    def forget_key(self, position: int) -> None:
-        """Forget the expiry and the job of a key that was removed."""
-        self.leases.detach(position)
-        if self.queues.jobs:
-            self.queues.forget(position)
-
     def forget_keys(self, positions: Iterable[int]) -> None:
-        """Like `forget_key`, for several keys."""
+        """Forget the expiry and the jobs of keys that were removed."""
         if self.leases.mortal or self.queues.jobs:
             for position in positions:
-                self.forget_key(position)
-
-    def forget_all_keys(self) -> None:
-        """Forget the expiry and the jobs of all keys, because all keys were removed."""
-        self.leases.detach_all()
-        self.queues.forget_all()
-
-    def release(self, op: cmd.ReleaseLock) -> cmd.Result:
-        """Apply `ReleaseLock`."""
-        return self.locks.release(op.name, op.request)
-
-    def break_lock(self, op: cmd.BreakLock) -> cmd.Result:
-        """Apply `BreakLock`."""
-        return self.locks.break_(op.name, op.token)
+                self.leases.detach(position)
+                self.queues.forget(position)
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     @property
     def changed_rows(self) -> dict[str, bytes | None]:
-        """The rows that have changed since the last `take_rows`, by name, with None for each removed row."""
-        return {name: self._row(name) for name in self._dirty}
-
-    @property
-    def changed(self) -> bool:
-        """Whether any row has changed since the last `take_rows`."""
-        return bool(self._dirty)
-
-    def take_rows(self) -> dict[str, bytes | None]:
-        """Return the rows that have changed since the last call, by name, with None for each removed row."""
-        rows = self.changed_rows if self._dirty else {}
-        self._dirty.clear()
-        return rows
+        """The rows in `dirty`, by name, with None for each removed row."""
+        return {name: self._row(name) for name in self.dirty}
 
     def _row(self, row: str) -> bytes | None:
         kind, _, name = row.partition(":")
@@ -359,15 +305,19 @@ class CoordinationState:
     def load(self, rows: Mapping[str, bytes], keys: Callable[[], Mapping[int, Hashable]]) -> None:
         """Replace everything with the content of these rows. `keys` returns a mapping from positions in
         the insertion order to the dict's keys."""
-        self._dirty.clear()
-        self._clear()
+        self.dirty.clear()
+        clock = ClusterClock()
+        leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty)
+        queues = QueueTable(clock, self.dirty)
         if "clock" in rows:
-            self.clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
+            clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
-        self.locks.load(_named("lock:", rows), token)
-        self.queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows))
+        locks.load(_named("lock:", rows), token)
+        queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows))
         mortal = any(name.startswith("deadline:") for name in rows)
-        self.leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys() if mortal else {})
+        leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys() if mortal else {})
+        # Other threads may be reading, so they get the new tables only when these are complete.
+        self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues
 
 
 def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
@@ -376,16 +326,3 @@ def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]
 
 def _numbered(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[int, bytes]]:
     return ((int(name), data) for name, data in _named(prefix, rows))
-
-
-PERFORM: dict[type[cmd.Operation], Callable[[CoordinationState, Any], cmd.Result]] = {
-    cmd.OpenLease: CoordinationState.open_lease,
-    cmd.RenewLeases: CoordinationState.renew_leases,
-    cmd.EndLeases: CoordinationState.end_leases,
-    cmd.Acquire: CoordinationState.acquire,
-    cmd.ReleaseLock: CoordinationState.release,
-    cmd.BreakLock: CoordinationState.break_lock,
-    cmd.TakeJob: CoordinationState.take_job,
-    cmd.GiveBackJob: CoordinationState.give_back_job,
-}
-"""The method for each operation on leases, locks and jobs."""

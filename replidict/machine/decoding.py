@@ -9,7 +9,6 @@ from typing import Any, Final, Protocol, TypeAlias
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
-from msgspec import MsgspecError
 from msgspec.msgpack import Decoder
 
 # -- deep decoding ----------------------------------------------------------------------------------------------------
@@ -56,7 +55,7 @@ class _PartlyDecoded:
         self.parts: list[Any] = []
 
 
-_ARRAY, _MAP = -1001, -1002  # no extension has these codes
+_ARRAY, _MAP, _WHOLE = -1001, -1002, -1003  # no extension has these codes
 _ENDED: Final = "it ends in the middle"
 
 _SIZED: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bin and str: the size of the length field
@@ -68,42 +67,31 @@ _EXT: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
 _FIXED_EXT: Final = {0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16}
 
 
-def fold(data: bytes | memoryview, make: Maker, most: int | None, code: int | None = None) -> Any:
-    """Parse these bytes, and return the result that `make` builds from them. If `code` is given, the bytes are the
-    payload of an extension with this code.
+def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
+    """Parse these bytes, and return the result that `make` builds from them.
 
     Raises `NotEncoded` if the bytes are not MessagePack, or if containers are nested more than `most` levels deep.
     Errors that `make` raises are passed on.
     """
     data = bytes(data)
-    at, stack = 0, list[_PartlyDecoded]()
-    if code is not None:
-        at = _open_items(data, 0, len(data), code, stack)
-    else:
-        at, value, whole = _next(data, 0, make, stack)
-        if whole:
-            return _ended(data, at, value)
+    at, stack = 0, [_PartlyDecoded(_WHOLE, 1, None)]
     while True:
         top = stack[-1]
-        if most is not None and len(stack) > most:
+        if most is not None and len(stack) > most + 1:
             raise NotEncoded(f"nested more than {most} containers deep")
         while len(top.parts) < top.count:
-            at, value, whole = _next(data, at, make, stack)
-            if not whole:
+            at, value = _next(data, at, make, stack)
+            if stack[-1] is not top:
                 break
             top.parts.append(value)
         else:
             stack.pop()
-            value = _close(top, at, make)
-            if not stack:
-                return _ended(data, at, value)
-            stack[-1].parts.append(value)
-
-
-def _ended(data: bytes, at: int, value: Any) -> Any:
-    if at != len(data):
-        raise NotEncoded("there is more behind it")
-    return value
+            if stack:
+                stack[-1].parts.append(_close(top, at, make))
+            elif at == len(data):
+                return top.parts[0]
+            else:
+                raise NotEncoded("there is more behind it")
 
 
 def _close(top: _PartlyDecoded, at: int, make: Maker) -> Any:
@@ -116,12 +104,12 @@ def _close(top: _PartlyDecoded, at: int, make: Maker) -> Any:
     return make.container(top.code, top.parts)
 
 
-def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any, bool]:
-    """Read the part of the value that begins at the offset `at`. Returns `(end, result, True)`, where `end` is the
-    offset at which the part ends.
+def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
+    """Read the part of the value that begins at the offset `at`. Returns the offset at which the part ends, and the
+    result for it.
 
     If the part is a container, this function does not read its contents. It adds the container to `stack`, and returns
-    `(start, None, False)`, where `start` is the offset at which the contents begin.
+    the offset at which the contents begin, and None.
     """
     if at >= len(data):
         raise NotEncoded(_ENDED)
@@ -131,7 +119,7 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
     elif head < 0xA0:
         code, count = (_MAP, 2 * (head & 15)) if head < 0x90 else (_ARRAY, head & 15)
         stack.append(_PartlyDecoded(code, count, None))
-        return at + 1, None, False
+        return at + 1, None
     elif head < 0xC0:
         end = at + 1 + (head & 31)
     elif head in _FIXED:
@@ -143,15 +131,15 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
         code, width = _COUNTED[head]
         count = _number(data, at + 1, width)
         stack.append(_PartlyDecoded(code, 2 * count if code == _MAP else count, None))
-        return at + 1 + width, None, False
+        return at + 1 + width, None
     else:
         return _extension(data, at, head, make, stack)
     if end > len(data):
         raise NotEncoded(_ENDED)
-    return end, make.leaf(data[at:end]), True
+    return end, make.leaf(data[at:end])
 
 
-def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any, bool]:
+def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
     if head in _FIXED_EXT:
         length, start = _FIXED_EXT[head], at + 2
     elif head in _EXT:
@@ -163,22 +151,13 @@ def _extension(data: bytes, at: int, head: int, make: Maker, stack: list[_Partly
     if end > len(data):
         raise NotEncoded(_ENDED)
     code = data[start - 1]
-    if code in EXTENSIONS_OF_ITEMS:
-        return _open_items(data, start, end, code, stack), None, False
-    return end, make.extension(code, data[start:end]), True
-
-
-def _open_items(data: bytes, start: int, end: int, code: int, stack: list[_PartlyDecoded]) -> int:
-    head = data[start] if start < end else 0
-    if 0x90 <= head < 0xA0:
-        at, count = start + 1, head & 15
-    elif head in (0xDC, 0xDD):
-        width = 2 if head == 0xDC else 4
-        at, count = start + 1 + width, _number(data, start + 1, width)
-    else:
+    if code not in EXTENSIONS_OF_ITEMS:
+        return end, make.extension(code, data[start:end])
+    if start == end or not (0x90 <= data[start] < 0xA0 or data[start] in (0xDC, 0xDD)):
         raise NotEncoded("an extension holds no items")
-    stack.append(_PartlyDecoded(code, count, end))
-    return at
+    at, _ = _next(data, start, make, stack)  # this opens the array of items
+    stack[-1].code, stack[-1].end = code, end
+    return at, None
 
 
 def _number(data: bytes, at: int, width: int) -> int:
@@ -210,7 +189,7 @@ SAFETY: Final = {b"": SafeUUID.unknown, b"s": SafeUUID.safe, b"u": SafeUUID.unsa
 
 # Decoding malformed data can raise these exceptions. They come from msgspec, the constructors below, hashing and
 # ZoneInfo.
-MALFORMED: Final = (MsgspecError, ValueError, TypeError, ArithmeticError, LookupError, OSError)
+MALFORMED: Final = (ValueError, TypeError, ArithmeticError, LookupError, OSError)
 
 
 def build_leaf(code: int, data: bytes | memoryview) -> Any:
@@ -305,7 +284,7 @@ def unpacker(leaf: Callable[[int, memoryview], Any], deep: Callable[[int, memory
 
 
 def _deep(code: int, data: memoryview) -> Any:
-    return fold(data, ValueBuilder(), MAX_DEPTH, code)
+    return build_container(code, _checked(fold(data, ValueBuilder(), MAX_DEPTH)))
 
 
 def _checked(items: Any) -> list[Any]:
@@ -352,10 +331,11 @@ def _as_time(data: bytes | memoryview, kind: Callable[..., Any]) -> Any:
     return kind(*fields, _as_zone(zone), fold=fold)
 
 
-def _as_uuid(data: bytes) -> UUID:
-    if data[16:] not in SAFETY:
+def _as_uuid(data: bytes | memoryview) -> UUID:
+    number, safety = bytes(data[:16]), bytes(data[16:])
+    if safety not in SAFETY:
         raise ValueError("not a value of `SafeUUID`")
-    return UUID(bytes=data[:16], is_safe=SAFETY[data[16:]])
+    return UUID(bytes=number, is_safe=SAFETY[safety])
 
 
 _BUILDERS: Final[dict[int, Callable[[bytes | memoryview], Any]]] = {
@@ -366,6 +346,6 @@ _BUILDERS: Final[dict[int, Callable[[bytes | memoryview], Any]]] = {
     9: lambda data: dt.date(*_items(data)),
     10: lambda data: _as_time(data, dt.time),
     11: lambda data: dt.timedelta(*_items(data)),
-    12: lambda data: _as_uuid(bytes(data)),  # copy first: with msgspec 0.19, slices of `data` read past its end
+    12: _as_uuid,
     13: bytearray,
 }

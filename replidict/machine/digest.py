@@ -6,8 +6,8 @@ Rules:
 1. The digest is the sum, modulo 2**128, of the hashes of all rows and a hash of the counters. So it depends only on the
    content, not on the order of changes or on the machine. The hash of a key's row uses a CRC-32, as the row on disk
    does. That is enough to detect faults, and a stronger hash would take longer than the rest of a write.
-2. Nothing is hashed while a command is applied. Instead, the old and the new content of changed rows is kept, and is
-   hashed when the digest is needed or many rows have changed. So a key that changes often is hashed only once.
+2. Nothing is hashed while a command is applied. Instead, the changes are kept, and are hashed when the digest is needed
+   or there are many of them. Of several changes to a key, only the first old and the last new content is hashed.
 3. The hashed content and the hash functions never change within a feature level. Otherwise the digests of different
    releases would differ.
 4. The error texts of refused operations are not hashed, because releases may word them differently.
@@ -23,7 +23,7 @@ from zlib import crc32
 
 import msgspec
 
-from replidict.machine.outcomes import Changes, Item, Session
+from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 
 GATHER_ROWS = 2_000
 GATHER_BYTES = 16 * 1024 * 1024
@@ -48,10 +48,6 @@ def row_hash(position: int, key: bytes, value: bytes, revision: int) -> int:
     """Hash a key together with its value, its revision and its position in the insertion order."""
     mixed = position * _POSITION + revision * _REVISION + crc32(value, crc32(key)) * _CONTENT
     return mixed * mixed  # without the square, the sum would stay the same if two rows swapped their revisions
-
-
-def _sum(items: Iterable[Item]) -> int:
-    return sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
 
 
 def session_hash(number: int, session: Session) -> int:
@@ -80,57 +76,54 @@ def digest_of(rows: int, revision: int, next_position: int) -> bytes:
 class StateDigest:
     """The sum of the hashes of all rows of a state machine."""
 
-    def __init__(self) -> None:
-        self._forget()
-
-    def _forget(self) -> None:
-        # `_keys` is the sum of the hashes of all keys. `_others` is the sum for all sessions and named rows.
-        self._keys = self._others = 0
-        self.before: dict[int, Item | None] = {}
-        self.after: dict[int, Item | None] = {}
-        """The keys that have changed since the last `settle`, by position. `before` has their old items, and `after`
-        has the new ones. None stands for an absent key."""
-        self._sessions: dict[int, int] = {}  # session hashes included in `_others`, by session number
+    def __init__(
+        self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}, kept: Mapping[str, bytes] = {}
+    ) -> None:
+        """The arguments contain all rows of the state."""
+        self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
+        self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
+        # session hashes included in `_others`, by session number
+        self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
+        self._others = sum(self._sessions.values()) + sum(kept_hash(*row) for row in kept.items())
         self._changed_sessions: dict[int, Session | None] = {}
         self._kept_before: dict[str, bytes | None] = {}
         self._kept_after: dict[str, bytes | None] = {}
         self._bytes = 0
 
-    def load(self, items: Iterable[Item], sessions: Mapping[int, Session], kept: Mapping[str, bytes]) -> None:
-        """Start over, because another state was loaded. The arguments contain all rows of that state."""
-        self._forget()
-        self._keys = _sum(items)
-        self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
-        self._others = sum(self._sessions.values()) + sum(kept_hash(*row) for row in kept.items())
-
     def clear(self) -> None:
         """Forget all keys, because they were removed."""
         self._keys = 0
-        self.before, self.after = {}, {}
+        self._changes = []
 
     def follow(self, changes: Changes, kept: Mapping[str, bytes]) -> None:
-        """Record the sessions and the named rows that changed. `kept` has the previous content of the named rows."""
+        """Record what has changed. `kept` has the previous content of the named rows."""
+        self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
         for name, data in changes.kept.items():
             self._kept_before.setdefault(name, kept.get(name))
             self._kept_after[name] = data
         self._bytes += changes.bytes
-        if len(self.after) > SETTLE_ROWS:
-            self._settle_some()
-        elif len(self.after) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
+        if len(self._changes) > SETTLE_ROWS:
+            self._settle_keys(max(SETTLE_ROWS, len(self._changes) // 8))
+        elif len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
             self.settle()
 
-    def _settle_some(self) -> None:
-        """Hash some of the changed rows, so that no write has to wait until all are hashed."""
-        after = dict([self.after.popitem() for _ in range(max(SETTLE_ROWS, len(self.after) // 8))])
-        before = map(self.before.pop, after)
-        self._keys = (self._keys + _sum(filter(None, after.values())) - _sum(filter(None, before))) & _MASK
+    def _settle_keys(self, count: int) -> None:
+        """Hash the first `count` changes to keys. If there are many, no write has to wait until all are hashed."""
+        changes, self._changes = self._changes[:count], self._changes[count:]
+        last = {change.position: change for change in changes}
+        first = {change.position: change for change in reversed(changes)}
+        for at, new in last.items():
+            if new.value is not None:
+                self._keys += row_hash(at, new.key, new.value, new.revision)
+        for at, old in first.items():
+            if old.previous is not None:
+                self._keys -= row_hash(at, old.key, old.previous, old.previous_revision)
+        self._keys &= _MASK
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
-        before, after = self.before, self.after
-        self.before, self.after = {}, {}
-        self._keys = (self._keys + _sum(filter(None, after.values())) - _sum(filter(None, before.values()))) & _MASK
+        self._settle_keys(len(self._changes))
         for number, session in self._changed_sessions.items():
             self._others -= self._sessions.pop(number, 0)
             if session is not None:

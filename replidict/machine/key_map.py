@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, M
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
-from typing import Any, Literal, NoReturn, TypeVar
+from typing import Any, Literal, TypeVar
 
 from sortedcontainers import SortedList
 from typing_extensions import override
@@ -66,15 +66,10 @@ class KeyIndex:
         self._others: SortedList[bytes] = SortedList()
         self.filled = False
 
-    def note(self, key: Hashable, encoded: bytes, present: bool) -> bool:
-        """Queue a key that was added or removed. Returns False if so many are queued that building a new index is
-        quicker."""
-        self._told.append((key, encoded, present))
-        return len(self._told) <= MOST_TOLD
-
-    def note_removed(self, keys: Iterable[Hashable], items: Iterable[Item]) -> bool:
-        """Like `note`, for many keys that were removed. `items` are the items that these keys had."""
-        self._told.extend([(key, item.key, False) for key, item in zip(keys, items, strict=True)])
+    def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
+        """Queue keys that were added or removed: each key, its encoded form, and whether it is present now. Returns
+        False if so many are queued that building a new index is quicker."""
+        self._told.extend(changes)
         return len(self._told) <= MOST_TOLD
 
     @property
@@ -132,10 +127,12 @@ class KeyIndex:
         try:
             while self._told:
                 key, encoded, present = self._told[0]
-                if type(key) is str:
-                    _change(self._texts, key, present)
-                else:
-                    _change(self._others, encoded, present)
+                keys: SortedList[Any] = self._texts if type(key) is str else self._others
+                sorted_as = key if type(key) is str else encoded
+                if not present:
+                    keys.discard(sorted_as)
+                elif sorted_as not in keys:
+                    keys.add(sorted_as)
                 self._told.popleft()
             return read()
         finally:
@@ -211,7 +208,8 @@ class Moment(Mapping[Hashable, "Item"]):
                 return
             last = part[-1][1].position
             yield [(where, before.get(where, item)) for where, item in part] if before else part  # type: ignore[misc]
-            give_way()
+            if len(part) == PART:
+                give_way()
         places = list(self._items)
         gone = {}  # keys that were removed since that moment, and perhaps stored again at another position
         for where, item in list(before.items()):
@@ -286,13 +284,6 @@ def give_way() -> None:
     it needs the GIL, and a write needs it several times."""
     if HAS_GIL:
         pause()
-
-
-def _change(keys: SortedList[Ordered], key: Ordered, present: bool) -> None:
-    if not present:
-        keys.discard(key)
-    elif key not in keys:
-        keys.add(key)
 
 
 def _behind(prefix: str) -> str | None:
@@ -413,37 +404,6 @@ class Hiding(Overlay):
         return len(self._items) - len(self.hidden)
 
 
-class ByPlace(dict[Hashable, "Item"]):
-    """A copy of the map for readers, used if Python runs with the option `-b`. With that option, a plain dict that
-    contains both "x" and b"x" may cause a warning or an error, because it compares them. So this class stores each item
-    under the place of its key (see `equality`), which can be compared safely."""
-
-    @override
-    def __iter__(self) -> Iterator[Hashable]:
-        return (key for key, _ in self.items())
-
-    @override
-    def __reversed__(self) -> Iterator[Hashable]:
-        return (key for key, _ in reversed(self.items()))
-
-    @override
-    def items(self) -> Any:
-        """Return the keys with their items."""
-        return [(key_at(where, item.key), item) for where, item in super().items()]
-
-    @override
-    def __getitem__(self, key: Hashable) -> Item:
-        return super().__getitem__(place_of(key))
-
-    @override
-    def get(self, key: Hashable, default: Any = None) -> Any:
-        return super().get(place_of(key), default)
-
-    @override
-    def __contains__(self, key: object) -> bool:
-        return super().__contains__(place_of(key))
-
-
 COPY_AT_ONCE = 100_000 if HAS_GIL else -1
 """A map with at most this many keys is copied in one call, which takes a few milliseconds. Without the GIL (Python
 3.14t), other threads could change the map during the call, so even a small map is read through a `Moment`."""
@@ -469,10 +429,11 @@ class KeyMap:
         """The sorted keys, or None until a page of keys is requested."""
         self.revision = self.settled = 0
         self.applied_index = 0
-        self.coordination = CoordinationState(self._remove_all)
+        self.coordination = CoordinationState(self.remove_all)
         self._digest = StateDigest()
-        self._next_position = 1
-        self._changes = self._no_changes()
+        self.next_position = 1
+        """The position of the next new key in the insertion order."""
+        self._changes = Changes()
         self._tell_at_most = tell_at_most
         self._told: list[KeyChange] = []
         self._moments = Moments()
@@ -528,7 +489,7 @@ class KeyMap:
             pause()
         return None
 
-    def _copy(self) -> dict[Hashable, Item] | None:
+    def _copy(self) -> Mapping[Hashable, Item] | None:
         """Copy the map, or return None if another thread has changed it meanwhile."""
         readable = self.readable
         try:
@@ -544,33 +505,29 @@ class KeyMap:
         if self.plain:
             return copied  # type: ignore[no-any-return]
         if sys.flags.bytes_warning:
-            return ByPlace(copied)
+            # With Python's option `-b`, a dict that contains both "x" and b"x" may cause a warning or an error, because
+            # it compares them. A `Moment` finds each item by the place of its key (see `equality`).
+            return Moment(copied, plain=False)
         return {key_at(where, item.key): item for where, item in copied.items()}
-
-    @property
-    def next_position(self) -> int:
-        """The position of the next new key in the insertion order."""
-        return self._next_position
 
     def count(self) -> int:
         """The number of keys."""
         while True:
             moves, readable = self._moves, self.readable
+            if type(readable) is Overlay and (moment := self._large_moment()) is not None:
+                return len(moment)  # an `Overlay` copies the map to count its keys (rule 3)
             count = len(readable)
             if self._moves == moves and self.readable is readable:
                 return count
 
     def withhold(self, find: Callable[[], dict[Any, Any]]) -> None:
-        """Until `reveal` is called, make readers call `find`, which may wait for the map before returning it."""
+        """Until `reveal` is called, make readers call `find`, which may wait for the map before returning it, or raise
+        an error."""
         self.readable = StandIn(find)
 
     def reveal(self) -> None:
         """Let readers use this map."""
         self.readable = self.items
-
-    def end(self, refuse: Callable[[], NoReturn]) -> None:
-        """From now on, make every reader call `refuse`, which raises an error."""
-        self.readable = StandIn(refuse)
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
@@ -585,7 +542,7 @@ class KeyMap:
         self.settled = -1
         self._replace_items(items)
         self.revision = self.settled = revision
-        self._next_position = next_position
+        self.next_position = next_position
 
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
         """Replace the map with another one. Each `Moment` keeps the old map, which does not change any more."""
@@ -601,128 +558,102 @@ class KeyMap:
         told, self._told = self._told, []
         return told
 
-    def _no_changes(self) -> Changes:
-        return Changes(self.applied_index, self.revision, self._next_position, len(self.items), 0, [], {})
-
-    def next_revision(self) -> int:
-        """Increase the revision for a new change, and return it."""
-        self.revision += 1
-        return self.revision
-
     def _store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
         """Store a value under one key, and return the revision."""
         if type(key) is tuple:
             self.plain = False
-        self.revision = revision = self.revision + 1
+        self.revision += 1
         present = self.items.get(key)
-        item = self.make_item(key, present, encoded, value, revision, keeps)
+        item = self.make_item(present, encoded, value, keeps)
         if self._moments:
             self._moments.keep(key, present, item)
         self.items[key] = item
         if present is None and self.key_index is not None:
-            self._note(key, item, True)
-        return revision
+            self._note([(key, encoded, True)])
+        return self.revision
 
     def store_all(self, pairs: list[tuple[bytes, bytes]]) -> int:
         """Store many pairs as one change, and return the revision."""
         found = places([key for key, _ in pairs])
-        revision = self.next_revision()
-        self.show(self.make_items(found, pairs, repeat(revision)), in_place=True)
-        return revision
+        self.revision += 1
+        self.show(self.make_items(found, pairs, repeat(self.revision)), in_place=True)
+        return self.revision
 
-    def _note(self, key: Hashable, item: Item, present: bool) -> None:
-        """Tell the index that a key was added or removed."""
-        if self.key_index is not None and not self.key_index.note(key, item.key, present):
+    def _note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> None:
+        """Tell the index about keys that were added or removed (see `KeyIndex.note`)."""
+        if self.key_index is not None and not self.key_index.note(changes):
             self.key_index = None
 
-    def _note_change(self, change: KeyChange) -> None:
-        self._changes.rows.append(change)
-        self._told.append(change)
-
-    def make_item(
-        self, key: Hashable, present: Item | None, encoded: bytes, value: bytes, revision: int, keeps: bool = False
-    ) -> Item:
-        """Make the item that replaces `present`, and record the change. With `keeps`, the key keeps its deadline and
-        lease. Otherwise it becomes permanent."""
+    def make_item(self, present: Item | None, encoded: bytes, value: bytes, keeps: bool = False) -> Item:
+        """Make the item that replaces `present`, and record the change, which belongs to the current revision. With
+        `keeps`, the key keeps its deadline and lease. Otherwise it becomes permanent."""
         if present is None:
-            position = self._next_position
-            self._next_position += 1
+            position, previous, written = self.next_position, None, 0
+            self.next_position += 1
         else:
-            encoded, position = present.key, present.position
+            encoded, position, previous, written = present.key, present.position, present.value, present.revision
             if not keeps and self.coordination.leases.mortal:
                 self.coordination.leases.detach(position)
-        item = Item(encoded, value, revision, position)
-        self._note_change(
-            KeyChange(position, encoded, value, revision, None if present is None else present.value, "set")
-        )
-        self._digest.before.setdefault(position, present)
-        self._digest.after[position] = item
-        return item
+        change = KeyChange(position, encoded, value, self.revision, previous, "set", written)
+        self._changes.rows.append(change)
+        self._told.append(change)
+        return Item(encoded, value, self.revision, position)
 
     def make_items(
         self, keys: Iterable[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
     ) -> dict[Hashable, Item | None]:
         """Make the items for many keys, like `make_item` but without a call for each."""
         made: dict[Hashable, Item | None] = {}
-        items, position = self.items, self._next_position
+        items, position = self.items, self.next_position
         mortal, detach = self.coordination.leases.mortal, self.coordination.leases.detach
-        note_row, tell = self._changes.rows.append, self._told.append
-        note_before, after = self._digest.before.setdefault, self._digest.after
+        changes = []
         for key, (encoded, value), revision in zip(keys, pairs, revisions):  # noqa: B905 -- `revisions` may be infinite
             present = made.get(key) or items.get(key)
             if present is None:
-                at, previous = position, None
+                at, previous, written = position, None, 0
                 position += 1
             else:
-                encoded, at, previous = present.key, present.position, present.value
+                encoded, at, previous, written = present.key, present.position, present.value, present.revision
                 if mortal:
                     detach(at)
-            made[key] = after[at] = Item(encoded, value, revision, at)
-            change = KeyChange(at, encoded, value, revision, previous, "set")
-            note_row(change)
-            tell(change)
-            note_before(at, present)
-        self._next_position = position
+            made[key] = Item(encoded, value, revision, at)
+            changes.append(KeyChange(at, encoded, value, revision, previous, "set", written))
+        self._changes.rows += changes
+        self._told += changes
+        self.next_position = position
         return made
 
     def _remove(self, key: Hashable) -> Item | None:
         item = self.items.get(key)
         if item is not None:
-            revision = self.next_revision()  # increase the revision before changing the map: `copy` relies on that
+            self.revision += 1  # increase the revision before changing the map: `copy` relies on that
             if self._moments:
                 self._moments.keep(key, item, None)
             del self.items[key]
-            self._note(key, item, False)
-            self.note_removal(key, item, revision, "delete")
+            if self.key_index is not None:
+                self._note([(key, item.key, False)])
+            self.note_removals([item])
         return item
 
-    def note_removal(self, key: Hashable, item: Item, revision: int, kind: Literal["delete", "expire"]) -> None:
-        """Record that a key is removed. This does not change the map: the caller removes the key from it, for example
-        with `show`."""
-        self.coordination.forget_key(item.position)
-        self._note_change(KeyChange(item.position, item.key, None, revision, item.value, kind))
-        self._digest.before.setdefault(item.position, item)
-        self._digest.after[item.position] = None
-
-    def _remove_all(self, keys: list[Hashable], expired: bool) -> None:
-        """Remove keys as one change: readers see either all of them or none. This does the same as `note_removal` and
-        `show`, but without a call for each key."""
-        revision = self.next_revision()
-        for key in keys if self._moments else ():
-            self._moments.keep(key, self.items[key], None)
-        at_rest = self._cover(dict.fromkeys(keys))
-        removed = [*map(self.items.pop, keys)]
-        if self.key_index is not None and not self.key_index.note_removed(keys, removed):
-            self.key_index = None
+    def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
+        """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
+        self.revision += 1
+        pending = dict.fromkeys(keys)
+        at_rest = self._cover(pending)
+        removed = [*map(self.items.pop, pending)]
+        self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
         self.readable = at_rest
-        by_position = {item.position: item for item in removed}
-        self.coordination.forget_keys(by_position)
-        kind: Literal["delete", "expire"] = "expire" if expired else "delete"
-        changes = [KeyChange(at, item.key, None, revision, item.value, kind) for at, item in by_position.items()]
+        self.note_removals(removed, kind)
+
+    def note_removals(self, removed: list[Item], kind: Literal["delete", "expire"] = "delete") -> None:
+        """Record that the keys of these items are removed by the current revision. This does not change the map."""
+        self.coordination.forget_keys(item.position for item in removed)
+        revision = self.revision
+        changes = [
+            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
+        ]
         self._changes.rows += changes
         self._told += changes
-        self._digest.after.update(dict.fromkeys(by_position))
-        self._digest.before = by_position | self._digest.before
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
@@ -730,7 +661,7 @@ class KeyMap:
         if found is None:
             found = [key for key in self.items if type(key) is str and key.startswith(prefix)]
         if found:
-            self._remove_all(found, False)
+            self.remove_all(found)
         return len(found)
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:
@@ -747,9 +678,6 @@ class KeyMap:
         """Let readers see all these changes at once, and move them to `items`. `in_place` means that no key is
         removed."""
         self.plain = self.plain and tuple not in map(type, pending)
-        if self._moments:
-            for key, item in pending.items():
-                self._moments.keep(key, self.items.get(key), item)
         at_rest = self._cover(pending)
         if in_place and self.key_index is None:
             self.items.update(pending)  # type: ignore[arg-type]  # no value is None
@@ -758,15 +686,17 @@ class KeyMap:
         for key, item in pending.items():
             present = self.items.get(key)
             _put_in(self.items, key, item)
-            if self.key_index is not None and present is None and item is not None:
-                self._note(key, item, True)
-            elif self.key_index is not None and present is not None and item is None:
-                self._note(key, present, False)
+            changed = item or present
+            if changed is not None and (item is None or present is None):
+                self._note([(key, changed.key, item is not None)])
         self.readable = at_rest
 
     def _cover(self, pending: dict[Hashable, Item | None]) -> dict[Hashable, Item]:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
+        if self._moments:
+            for key, item in pending.items():
+                self._moments.keep(key, self.items.get(key), item)
         at_rest = self.items if type(self.readable) is Hiding else self.readable  # a `StandIn` stays in place
         if at_rest is self.items:
             self.readable = Overlay(self.items, pending)

@@ -56,11 +56,10 @@ class LeaseTable:
 
     # -- leases -------------------------------------------------------------------------------------------------------
 
-    def grant(self, lease: int, ttl_ms: int) -> None:
-        """Open a lease, or change the ttl of an open one."""
-        known = self.open.setdefault(lease, LeaseRecord(ttl_ms))
-        known.ttl_ms = ttl_ms
-        self.renew(lease)
+    def grant(self, lease: int, ttl_ms: int) -> bool:
+        """Open a lease, or change the ttl of an open one. Returns True."""
+        self.open.setdefault(lease, LeaseRecord(ttl_ms)).ttl_ms = ttl_ms
+        return self.renew(lease)
 
     def renew(self, lease: int) -> bool:
         """Renew an open lease for its full ttl. Returns False if the lease is not open."""
@@ -127,37 +126,32 @@ class LeaseTable:
         self._clock.set(Kind.KEY, position, None)
         self._dirty.add(f"deadline:{position}")
 
-    def detach_all(self) -> None:
-        """Forget the deadlines and the leases of all keys, because all keys were removed."""
-        for position in list(self.mortal):
-            self.detach(position)
-
     def deadline(self, position: int) -> int | None:
         """Return the time on the cluster's clock at which this key expires, or None if the key is permanent."""
         mortal = self.mortal.get(position)
         if mortal is None:
             return None
-        own = self._clock.deadline(Kind.KEY, position)
-        lease = None if mortal.lease is None else self._clock.deadline(Kind.LEASE, mortal.lease)
+        own = self._clock.deadlines.get((Kind.KEY, position))
+        lease = None if mortal.lease is None else self._clock.deadlines.get((Kind.LEASE, mortal.lease))
         return min((each for each in (own, lease) if each is not None), default=None)
 
     def copy(self) -> LeaseTable:
         """Return a snapshot of the deadlines. Its method `deadline` may be called from any thread."""
-        copied = LeaseTable(self._clock.copy(), set())
-        copied.mortal = self.mortal.copy()
+        copied = LeaseTable(ClusterClock(), set())
+        copied.mortal, copied._clock.deadlines = self.mortal.copy(), self._clock.deadlines.copy()
         return copied
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     def lease_row(self, lease: int) -> bytes | None:
         """Return the row of a lease, or None if there is no such lease."""
-        known, deadline = self.open.get(lease), self._clock.deadline(Kind.LEASE, lease)
+        known, deadline = self.open.get(lease), self._clock.deadlines.get((Kind.LEASE, lease))
         return None if known is None or deadline is None else _pack(_LeaseRow(known.ttl_ms, deadline))
 
     def deadline_row(self, position: int) -> bytes | None:
         """Return the row with a key's deadline and lease, or None if the key is permanent or absent."""
-        mortal = self.mortal.get(position)
-        return None if mortal is None else _pack(_DeadlineRow(self._clock.deadline(Kind.KEY, position), mortal.lease))
+        mortal, deadline = self.mortal.get(position), self._clock.deadlines.get((Kind.KEY, position))
+        return None if mortal is None else _pack(_DeadlineRow(deadline, mortal.lease))
 
     def load(
         self,

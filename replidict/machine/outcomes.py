@@ -39,13 +39,7 @@ class BatchApplied(msgspec.Struct, frozen=True):
     results: list[cmd.Result] | Refusal
 
 
-class LevelRaised(NamedTuple):
-    """Outcome of `RaiseLevel`: the cluster's feature level."""
-
-    level: int
-
-
-Outcome: TypeAlias = SessionOpened | BatchApplied | LevelRaised | Refusal | None
+Outcome: TypeAlias = SessionOpened | BatchApplied | None
 
 
 # -- sessions ---------------------------------------------------------------------------------------------------------
@@ -74,20 +68,12 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     type of a result is `Any`, because msgspec does not support a union of bytes and str."""
 
 
-def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Result] | Refusal | None:
-    """Return None if this batch must be applied now. If it was applied before, return the results that it had then. If
-    these are no longer kept, or if an earlier batch is missing, return a `Refusal`."""
-    if batch.sequence <= session.sequence:
-        return next((results for sequence, results in session.replies if sequence == batch.sequence), Refusal.FORGOTTEN)
-    return None if batch.sequence == session.sequence + 1 else Refusal.GAP
-
-
-def session_after(session: Session, batch: cmd.Batch, index: int, results: list[cmd.Result]) -> Session:
-    """Return the session with this batch and its results added. `index` is the index of the batch's log entry."""
-    replies, first = session.replies, 0
-    while first < len(replies) and replies[first][0] <= batch.acknowledged:
-        first += 1
-    return Session(batch.sequence, index, (*replies[first:], (batch.sequence, results)))
+def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
+    """Answer a batch that is not the session's next one. If it was applied before, return the results that it had then.
+    If these are no longer kept, or if an earlier batch is missing, return a `Refusal`."""
+    if batch.sequence > session.sequence:
+        return Refusal.GAP
+    return next((results for sequence, results in session.replies if sequence == batch.sequence), Refusal.FORGOTTEN)
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------
@@ -125,6 +111,8 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
     revision: int
     previous: bytes | None
     kind: Literal["set", "delete", "expire", "clear"]
+    previous_revision: int = 0
+    """The revision of `previous`, or 0 if the key was absent."""
 
 
 TELL_AT_MOST = 100_000
@@ -133,26 +121,22 @@ then drops all of its changes, so watches may raise `HistoryLost`. This is only 
 uses `Options.history_entries` instead."""
 
 
-def _unknown() -> bytes:
-    return b""
-
-
 class Changes(msgspec.Struct):
     """What one or more consecutive log entries have changed, and the totals afterwards."""
 
-    index: int
+    index: int = 0
     """The index of the last of these entries."""
-    revision: int
+    revision: int = 0
     """The revision afterwards."""
-    next_position: int
+    next_position: int = 1
     """The position that the next new key will get."""
-    keys: int
+    keys: int = 0
     """The number of keys afterwards."""
-    session_count: int
+    session_count: int = 0
     """The number of open sessions afterwards."""
-    rows: list[KeyChange]
+    rows: list[KeyChange] = []
     """The changes to keys, in order."""
-    sessions: dict[int, Session | None]
+    sessions: dict[int, Session | None] = {}
     """The new state of each session that changed, by session number, or None if the session was closed."""
     kept: dict[str, bytes | None] = {}
     """Maps the name of each named row that changed to its new content, or to None if the row was removed (see
@@ -164,7 +148,7 @@ class Changes(msgspec.Struct):
     bytes: int = 0
     """The total size of the commands in these entries. `StateTable` subtracts the size of the large values from this
     number, because these values are already on disk and need not be written again."""
-    digest: Callable[[], builtins.bytes] = _unknown
+    digest: Callable[[], builtins.bytes] = builtins.bytes
     """Returns the digest of the state at `index`, or empty bytes if the state has changed since then."""
 
     def absorb(self, later: Changes) -> None:

@@ -259,11 +259,6 @@ class QueueTable:
             self._release(job.request, job)
         self._dirty.add(f"job:{position}")
 
-    def forget_all(self) -> None:
-        """Remove all jobs, because all keys were removed."""
-        for position in list(self.jobs):
-            self.forget(position)
-
     def end(self, leases: Iterable[int], rested: Iterable[int]) -> None:
         """End the requests of these leases, which have ended, and free the jobs whose rest is over. `rested` has the
         positions of these jobs. Only then assign free jobs, so that none goes to a request whose lease has ended."""
@@ -273,6 +268,7 @@ class QueueTable:
                 found = self._end(request, None)
                 assert found is not None
                 touched.add(found.prefix)
+            self._of_lease.pop(lease, None)
         for position in rested:
             job = self.jobs.get(position)
             if job is not None:
@@ -335,21 +331,15 @@ class QueueTable:
         del line[request]
         if not line:
             del self._lines[waited.prefix]
-        self._forget_request(request, waited.lease)
+        del self._of_lease[waited.lease][request]
         self._dirty.add(f"waiting:{request}")
         return waited
 
     def _release(self, request: int, job: JobRecord) -> None:
         """Take a job away from its worker."""
         del self.held[request]
-        self._forget_request(request, job.lease)
+        del self._of_lease[job.lease][request]
         job.request = job.lease = 0
-
-    def _forget_request(self, request: int, lease: int) -> None:
-        of_lease = self._of_lease[lease]
-        del of_lease[request]
-        if not of_lease:
-            del self._of_lease[lease]
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 

@@ -16,31 +16,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 import msgspec
 
 from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
-from replidict.machine import coordination, outcomes
+from replidict.machine import outcomes
 from replidict.machine.codec import Codec, FaithfulCodec, encode_key, is_portable
 from replidict.machine.coordination import OtherKind
-from replidict.machine.digest import digest_of
+from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
 from replidict.machine.key_map import Hiding, KeyMap
 from replidict.machine.outcomes import (
     TELL_AT_MOST,
     BatchApplied,
     Changes,
-    Item,
     KeyChange,
-    LevelRaised,
     Outcome,
     Refusal,
     Session,
     SessionOpened,
     answer_without_applying,
-    session_after,
 )
 from replidict.machine.queues import DIGITS, OtherEntries, Series, key_of, number_in
 from replidict.machine.transactions import incremented, transact, transact_all
@@ -61,9 +59,9 @@ class StateMachine(KeyMap):
         self.digested = (0, b"")
         """The last index for which the digest was computed, and the digest."""
         self._codec = codec
-        self._hidden: tuple[int, list[Hashable]] | None = None
-        """The time of a `Tick` that has not been applied yet, and the keys that it will remove. These keys are already
-        hidden from readers. None if no keys are hidden."""
+        self._hidden: list[Hashable] = []  # the keys that are hidden from readers, because a `Tick` will remove them
+        self.hidden_by = 0
+        """The time of that `Tick`, or 0 if no keys are hidden."""
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
@@ -82,32 +80,32 @@ class StateMachine(KeyMap):
 
         Raises `EncodingError` if a key can't be decoded. In that case, the state machine is unchanged.
         """
-        if self._hidden:
-            self._show_hidden()
+        self._show_hidden()
         self._load_keys(rows, revision, next_position)
         self.sessions = dict(sorted(outcomes, key=lambda pair: pair[1].used))
         self.kept = dict(kept)
         self.level = _LEVEL.decode(self.kept["level"]) if "level" in self.kept else 1
         self.coordination.load(self.kept, lambda: {item.position: key for key, item in self.items.items()})
         self.applied_index = index
-        self._changes = self._no_changes()
+        self._changes = Changes()
         self._told = []
-        self._digest.load(self.items.values(), self.sessions, self.kept)
+        self._digest = StateDigest(self.items.values(), self.sessions, self.kept)
         self.digest()
 
     def skip_to(self, revision: int) -> None:
         """Set the revision. The next change gets `revision + 1`. Call `take_changes` first."""
         self.revision = self.settled = revision
-        self._changes = self._no_changes()
+        self._changes = Changes()
         self.digest()
 
     def take_changes(self) -> Changes:
         """Return the changes since the last call."""
         taken = self._changes
-        taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self._next_position
+        taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
-        if self.coordination.changed:
-            taken.kept.update(self.coordination.take_rows())
+        if self.coordination.dirty:
+            taken.kept.update(self.coordination.changed_rows)
+            self.coordination.dirty.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.kept)
         for name, data in taken.kept.items():
@@ -116,12 +114,12 @@ class StateMachine(KeyMap):
             else:
                 self.kept[name] = data
         taken.kept_count = len(self.kept)
-        self._changes = self._no_changes()
+        self._changes = Changes()
         return taken
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
-        made = digest_of(self._digest.settle(), self.revision, self._next_position)
+        made = digest_of(self._digest.settle(), self.revision, self.next_position)
         self.digested = (self.applied_index, made)
         return made
 
@@ -134,7 +132,30 @@ class StateMachine(KeyMap):
         Raises `StorageError` if that fails on this machine (rule 2). The state machine must not be used afterwards.
         """
         try:
-            return self._apply(index, command)
+            if self._hidden and cmd.changes_state(command) and not cmd.is_tick(command):
+                # The `Tick` was lost when the leader changed. This entry may extend the ttl of a hidden key, so show
+                # them all again.
+                self._show_hidden()
+            outcome: Outcome = None
+            match cmd.decode_at(index, command):
+                case cmd.Batch() as batch:
+                    outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
+                case cmd.OpenSession(nonce):
+                    self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
+                    while len(self.sessions) > outcomes.MAX_SESSIONS:
+                        oldest = next(iter(self.sessions))
+                        del self.sessions[oldest]
+                        self._changes.sessions[oldest] = None
+                    outcome = SessionOpened(nonce, index)
+                case cmd.RaiseLevel(level):
+                    self._raise_level(level)
+                case cmd.Tick() as tick:
+                    self.coordination.tick(tick)
+                    self._show_hidden()
+            self.applied_index = index
+            self.settled = self.revision
+            self._changes.bytes += len(command)
+            return outcome
         except StorageError:
             raise
         except Exception as error:
@@ -151,60 +172,24 @@ class StateMachine(KeyMap):
 
         If another change is applied before the `Tick`, readers see these keys again.
         """
-        if self._hidden is None or milliseconds > self._hidden[0]:
+        if milliseconds > self.hidden_by:
             if self.readable is not self.items and type(self.readable) is not Hiding:
                 return False
             keys = self.coordination.leases.due(milliseconds)
             if keys:
-                self._hidden = milliseconds, keys
-                for key in keys:
-                    self._note(key, self.items[key], False)
+                self.hidden_by, self._hidden = milliseconds, keys
+                self._note((key, self.items[key].key, False) for key in keys)
                 self.readable = Hiding(self.items, keys)
-        return self._hidden is not None
-
-    @property
-    def hidden_by(self) -> int:
-        """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
-        return 0 if self._hidden is None else self._hidden[0]
+        return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
         """Let readers see the hidden keys again, except those that were removed."""
-        assert self._hidden is not None
-        (_, keys), self._hidden = self._hidden, None
+        keys, self._hidden, self.hidden_by = self._hidden, [], 0
         if type(self.readable) is Hiding:
             self.readable = self.items
-        for key in keys:
-            if key in self.items:
-                self._note(key, self.items[key], True)
+        self._note((key, self.items[key].key, True) for key in keys if key in self.items)
 
-    def _apply(self, index: int, command: bytes) -> Outcome:
-        if self._hidden and cmd.changes_state(command) and not cmd.is_tick(command):
-            # The `Tick` was lost when the leader changed. This entry may extend the ttl of a hidden key, so show them
-            # all again.
-            self._show_hidden()
-        outcome: Outcome = None
-        match cmd.decode_at(index, command):
-            case cmd.Batch() as batch:
-                outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
-            case cmd.OpenSession(nonce):
-                self._keep_session(index, Session(0, index, ()))
-                while len(self.sessions) > outcomes.MAX_SESSIONS:
-                    oldest = next(iter(self.sessions))
-                    del self.sessions[oldest]
-                    self._changes.sessions[oldest] = None
-                outcome = SessionOpened(nonce, index)
-            case cmd.RaiseLevel(level):
-                outcome = self._raise_level(level)
-            case cmd.Tick() as tick:
-                self.coordination.tick(tick)
-                if self._hidden:
-                    self._show_hidden()
-        self.applied_index = index
-        self.settled = self.revision
-        self._changes.bytes += len(command)
-        return outcome
-
-    def _raise_level(self, level: int) -> LevelRaised:
+    def _raise_level(self, level: int) -> None:
         if level > LEVEL:
             raise StorageError(
                 f"the cluster has gone on to feature level {level}, and this release of replidict knows {LEVEL}: "
@@ -213,27 +198,23 @@ class StateMachine(KeyMap):
         if level > self.level:
             self.level = level
             self._changes.kept["level"] = _LEVEL_BYTES(level)
-        return LevelRaised(self.level)
-
-    def _keep_session(self, number: int, session: Session) -> None:
-        self.sessions.pop(number, None)
-        self.sessions[number] = session  # move it to the end, because the dict is sorted by last use
-        self._changes.sessions[number] = session
 
     def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
         session = self.sessions.get(batch.session)
         if session is None:
             return Refusal.NO_SESSION
-        answer = answer_without_applying(session, batch)
-        if answer is not None:
-            return answer
+        if batch.sequence != session.sequence + 1:
+            return answer_without_applying(session, batch)
         operations, rows = batch.operations, self._changes.rows
         done = len(rows)
         together = self._put_all(operations) or transact_all(self, operations) if len(operations) > 1 else None
         results = together or [*map(self._perform, operations)]
         if self.coordination.queues.series:
             self._adopt_new(self._changes.rows[done:] if rows is self._changes.rows else self._changes.rows)
-        self._keep_session(batch.session, session_after(session, batch, index, results))
+        unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
+        session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
+        del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
+        self.sessions[batch.session] = self._changes.sessions[batch.session] = session
         return results
 
     def _perform(self, operation: cmd.Operation) -> cmd.Result:
@@ -247,9 +228,6 @@ class StateMachine(KeyMap):
             return f"{type(refused).__name__}: {refused}"
 
     # -- operations -------------------------------------------------------------------------------------------
-
-    def _put(self, op: cmd.Put) -> cmd.Result:
-        return self._store(place(op.key), op.key, op.value)
 
     def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
         """A faster way to perform a batch that contains only `Put` operations, as most batches do. For any other batch,
@@ -266,12 +244,20 @@ class StateMachine(KeyMap):
         self.show(self.make_items(found, [(op.key, op.value) for op in puts], revisions), in_place=True)
         return list(revisions)
 
-    def _add(self, op: cmd.Add) -> cmd.Result:
+    def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
+        """Store a value if the operation's condition is met. Returns whether it was met."""
         key = place(op.key)
-        if key in self.items:
-            return False
-        self._store(key, op.key, op.value)
-        return True
+        present = self.items.get(key)
+        match op:
+            case cmd.Add():
+                met = present is None
+            case cmd.Replace():
+                met = present is not None and present.revision == op.revision
+            case cmd.CompareAndSet():
+                met = present is not None and self._equal(present.value, op.expected)
+        if met:
+            self._store(key, op.key, op.value)
+        return met
 
     def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
         key = place(op.key)
@@ -280,9 +266,6 @@ class StateMachine(KeyMap):
             return present.value
         self._store(key, op.key, op.value)
         return op.value
-
-    def _delete(self, op: cmd.Delete) -> cmd.Result:
-        return self._remove(place(op.key)) is not None
 
     def _pop(self, op: cmd.Pop) -> cmd.Result:
         item = self._remove(place(op.key))
@@ -295,50 +278,28 @@ class StateMachine(KeyMap):
         assert item is not None
         return [item.key, item.value]
 
-    def _update(self, op: cmd.Update) -> cmd.Result:
-        return self.store_all(op.items)
-
     def _clear(self, op: cmd.Clear) -> cmd.Result:
         count = len(self.items)
         if count:
-            revision = self.next_revision()
+            self.revision += 1
             if count > self._tell_at_most:
-                self._told = [KeyChange(0, b"", None, revision, None, "clear")]
+                self._told = [KeyChange(0, b"", None, self.revision, None, "clear")]
             else:
                 self._told.extend(
-                    KeyChange(item.position, item.key, None, revision, item.value, "delete")
+                    KeyChange(item.position, item.key, None, self.revision, item.value, "delete")
                     for item in self.items.values()
                 )
             self._replace_items({})
-            self.coordination.forget_all_keys()
+            self.coordination.forget_keys([*self.coordination.leases.mortal, *self.coordination.queues.jobs])
             self._changes.rows, self._changes.cleared = [], True
             self._digest.clear()
         return count
-
-    def _delete_prefix(self, op: cmd.DeletePrefix) -> cmd.Result:
-        return self.remove_under(op.prefix)
-
-    def _compare_and_set(self, op: cmd.CompareAndSet) -> cmd.Result:
-        key = place(op.key)
-        present = self.items.get(key)
-        if present is None or not self._equal(present.value, op.expected):
-            return False
-        self._store(key, op.key, op.value)
-        return True
 
     def _equal(self, left: bytes, right: bytes) -> bool:
         codec = self._codec
         if not isinstance(codec, FaithfulCodec):
             return left == right or bool(codec.decode(left) == codec.decode(right))
         return equal(left, right)
-
-    def _replace(self, op: cmd.Replace) -> cmd.Result:
-        key = place(op.key)
-        present = self.items.get(key)
-        if present is None or present.revision != op.revision:
-            return False
-        self._store(key, op.key, op.value)
-        return True
 
     def _remove_if(self, op: cmd.Remove) -> cmd.Result:
         key = place(op.key)
@@ -383,11 +344,9 @@ class StateMachine(KeyMap):
     def _adopt_entries(self, op: cmd.AdoptEntries) -> cmd.Result:
         if op.prefix in self.coordination.queues.series:
             return False
-        found = [
-            (number, item.position)
-            for key, item in self.items.items()
-            if (number := number_in(op.prefix, key)) is not None
-        ]
+        # Keys are in insertion order, so those that were added after `empty_at` come last.
+        later = takewhile(lambda pair: pair[1].revision > op.empty_at, reversed(self.items.items()))
+        found = [(number, item.position) for key, item in later if (number := number_in(op.prefix, key)) is not None]
         self.coordination.queues.begin(op.prefix, op.jobs, found)
         return True
 
@@ -413,12 +372,10 @@ class StateMachine(KeyMap):
         series, beyond = series.with_last(number, op.keep)
         old = [each for n in beyond if (each := key_of(op.prefix, n)) in self.items]
         if old:
-            revision = self.next_revision()
-            pending: dict[Hashable, Item | None] = dict.fromkeys(old)
-            for each in old:
-                self.note_removal(each, self.items[each], revision, "delete")
-            pending[key] = self.make_item(key, None, encode_key(key), op.value, revision)
-            self.show(pending, in_place=False)
+            self.revision += 1
+            self.note_removals([self.items[each] for each in old])
+            item = self.make_item(None, encode_key(key), op.value)
+            self.show({**dict.fromkeys(old), key: item}, in_place=False)
         else:
             self._store(key, encode_key(key), op.value)
         self.coordination.queues.note(op.prefix, series)
@@ -468,26 +425,23 @@ class StateMachine(KeyMap):
             self.coordination.leases.expire(item.position, key, op.ttl_ms)
         return True
 
-    def _coordinate(self, op: cmd.Operation) -> cmd.Result:
-        return coordination.PERFORM[type(op)](self.coordination, op)
-
 
 _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {
-    cmd.Put: StateMachine._put,
-    cmd.Add: StateMachine._add,
+    cmd.Put: lambda self, op: self._store(place(op.key), op.key, op.value),
+    cmd.Add: StateMachine._store_if,
     cmd.SetDefault: StateMachine._set_default,
-    cmd.Delete: StateMachine._delete,
+    cmd.Delete: lambda self, op: self._remove(place(op.key)) is not None,
     cmd.Pop: StateMachine._pop,
     cmd.PopItem: StateMachine._pop_item,
     cmd.Append: StateMachine._append,
     cmd.PutJob: StateMachine._put_job,
     cmd.AdoptEntries: StateMachine._adopt_entries,
     cmd.FinishJob: StateMachine._finish_job,
-    cmd.Update: StateMachine._update,
+    cmd.Update: lambda self, op: self.store_all(op.items),
     cmd.Clear: StateMachine._clear,
-    cmd.DeletePrefix: StateMachine._delete_prefix,
-    cmd.CompareAndSet: StateMachine._compare_and_set,
-    cmd.Replace: StateMachine._replace,
+    cmd.DeletePrefix: lambda self, op: self.remove_under(op.prefix),
+    cmd.CompareAndSet: StateMachine._store_if,
+    cmd.Replace: StateMachine._store_if,
     cmd.Remove: StateMachine._remove_if,
     cmd.Take: StateMachine._take,
     cmd.Increment: StateMachine._increment,
@@ -496,5 +450,12 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.Expiring: StateMachine._expiring,
     cmd.Fenced: StateMachine._fenced,
     cmd.Expire: StateMachine._expire,
-    **dict.fromkeys(coordination.PERFORM, StateMachine._coordinate),
+    cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms),
+    cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, op.leases)),
+    cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),
+    cmd.Acquire: lambda self, op: self.coordination.acquire(op),
+    cmd.ReleaseLock: lambda self, op: self.coordination.locks.release(op.name, op.request),
+    cmd.BreakLock: lambda self, op: self.coordination.locks.break_(op.name, op.token),
+    cmd.TakeJob: lambda self, op: self.coordination.take_job(op),
+    cmd.GiveBackJob: lambda self, op: self.coordination.queues.give_back(op.request, op.rest_ms),
 }

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
 from itertools import islice
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from msgspec.msgpack import Decoder, Ext
+
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode
-from replidict.machine.decoding import NotEncoded, Scalars, fold, read_scalar
+from replidict.machine.decoding import read_leaf
 from replidict.machine.equality import Malformed, place, places
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
@@ -27,8 +29,7 @@ from replidict.machine.outcomes import Item
 # 2. The sum of finite numbers must be finite, and a Decimal sum must be exact with up to `DIGITS` digits. Otherwise
 #    `OverflowError` is raised.
 # 3. If the sum is NaN, its sign depends on the processor. So NaN is always stored as the same bytes.
-# 4. The first bytes tell whether a stored value is a number. Other values are not decoded, because they may be nested
-#    too deeply, or need a time zone that this machine lacks.
+# 4. Only numbers are decoded. Other values may be nested too deeply, or need a time zone that this machine lacks.
 
 
 Number: TypeAlias = int | float | Decimal
@@ -40,11 +41,7 @@ limit that `sys.set_int_max_str_digits` accepts."""
 _EXPONENT: Final = 425_000_000
 """The largest Decimal exponent that a 32-bit machine supports."""
 
-_NATIVE: Final = frozenset({*range(0x80), *range(0xE0, 0x100), 0xCA, 0xCB, *range(0xCC, 0xD4)})
-"""The possible first bytes of an int or float in MessagePack."""
-_CODE_AT: Final = {0xC7: 2, 0xC8: 3, 0xC9: 5, **dict.fromkeys(range(0xD4, 0xD9), 1)}
-"""Maps the first byte of a MessagePack extension to the offset of its type code."""
-
+_decode: Final[Callable[[bytes], int | float | Ext]] = Decoder(int | float | Ext).decode
 _NAN: Final[float] = struct.unpack(">d", b"\x7f\xf8\0\0\0\0\0\0")[0]
 
 
@@ -74,12 +71,12 @@ def number(value: object) -> Number:
 def stored_number(data: bytes) -> Number:
     """Decode a number. Raises `TypeError` if these bytes are not a number."""
     try:
-        if data and data[0] in _NATIVE:
-            return read_scalar(data)  # type: ignore[no-any-return]  # an int or a float
-        at = _CODE_AT.get(data[0]) if data else None
-        if at is not None and data[at : at + 1] in (b"\x01", b"\x07"):
-            return number(fold(data, Scalars(), 0))
-    except NotEncoded:
+        found = _decode(data)
+        if not isinstance(found, Ext):
+            return found
+        if found.code in (1, 7):  # a large int or a Decimal
+            return read_leaf(found.code, bytes(found.data))  # type: ignore[no-any-return]
+    except ValueError:
         pass
     raise TypeError("only int, float and Decimal can be added")
 
@@ -116,6 +113,11 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         return changed
     if _only_puts(op):  # most transactions
         return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
+    if _DELETE.issuperset(map(type, op.writes)):
+        found = [key for key in places([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
+        if found:
+            keys.remove_all(found)
+        return keys.revision
     for write in op.writes:
         if type(write) is cmd.FinishJob:
             job = keys.items.get(place(write.key))
@@ -129,21 +131,21 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     for step in steps:
         if step.expiring is not None and step.expiring.lease is not None:
             leases.check_open(step.expiring.lease)
-    revision = keys.next_revision()
+    keys.revision += 1
     pending: dict[Hashable, Item | None] = {}
     for key, encoded, value, expiring, keeps in steps:
         present = pending[key] if key in pending else keys.items.get(key)
         if present is None:
             pending.pop(key, None)  # a key that was removed and is stored again goes to the end of the order
         if value is not None:
-            pending[key] = item = keys.make_item(key, present, encoded, value, revision, keeps)
+            pending[key] = item = keys.make_item(present, encoded, value, keeps)
             if expiring is not None:
                 leases.attach(item.position, key, expiring.ttl_ms, expiring.lease)
         elif present is not None:
             pending[key] = None
-            keys.note_removal(key, present, revision, "delete")
+            keys.note_removals([present])
     keys.show(pending, in_place=all(step.value is not None for step in steps))
-    return revision
+    return keys.revision
 
 
 def transact_all(keys: KeyMap, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
@@ -162,7 +164,7 @@ def transact_all(keys: KeyMap, operations: list[cmd.Operation]) -> list[cmd.Resu
     return results
 
 
-_PUT = frozenset({cmd.Put})
+_PUT, _DELETE = frozenset({cmd.Put}), frozenset({cmd.Delete})
 
 
 def _only_puts(op: cmd.Transact) -> bool:
@@ -190,8 +192,8 @@ def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -
     changes, the list is empty.
     """
     changed = []
-    for key, seen in op.checks:
-        present = items.get(place(key))
+    for (key, seen), where in zip(op.checks, places([key for key, _ in op.checks]), strict=True):
+        present = items.get(where)
         if (None if present is None else present.revision) != seen:
             changed.append(key)
     return changed if changed or op.whole not in (None, revision) else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -28,8 +28,7 @@ from replidict.errors import (
 )
 from replidict.node.calls import rounded
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.peer_messages import AddMember, Change, RemoveMember, TransferTo, Verdict
-from replidict.raft.reconfiguration import Progress
+from replidict.protocol.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
 from replidict.raft.state import MemberSet
 from replidict.security import Security, is_loopback, split_address
 from replidict.status import Member
@@ -82,18 +81,11 @@ class ClusterAdmin:
     def _repeat(self, change: Change, seconds: float, made: Callable[[Verdict, bool], bool]) -> None:
         """Repeat the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
-        deadline = clock() + seconds
-        lost = False
-        verdict: Verdict
-        why = "no leader could be reached"
+        deadline, lost, why = clock() + seconds, False, "no leader could be reached"
         if self._node.failure is not None:
             raise_copy(self._node.failure)
         while True:
-            said = self._ask_leader(change, deadline, lost)
-            if said is not None:
-                verdict, why = said
-            else:
-                verdict = "lost"
+            verdict, why = self._ask_leader(change, deadline, lost) or ("lost", why)
             lost = lost or verdict in ("lost", "done")
             if made(verdict, lost):
                 return
@@ -104,8 +96,14 @@ class ClusterAdmin:
             # new leader transfer it once more.
             if made(verdict, lost):
                 return
-            if clock() >= deadline:
-                self._too_late(change, seconds, why, lost)
+            if clock() < deadline:
+                continue
+            if lost:
+                raise OutcomeUnknown(
+                    f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be "
+                    "made, now or later: members() tells, or ask again, which does no harm"
+                )
+            raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
 
     def _ask_leader(self, change: Change, deadline: float, lost: bool) -> tuple[Verdict, str] | None:
         """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `lost` says
@@ -134,27 +132,16 @@ class ClusterAdmin:
                 raise
             return None
 
-    def _too_late(self, change: Change, seconds: float, why: str, lost: bool) -> NoReturn:
-        if lost:
-            raise OutcomeUnknown(
-                f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be made, "
-                "now or later: members() tells, or ask again, which does no harm"
-            )
-        raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
-
     def admit(self, address: str, node_id: str, voter: bool, seconds: float) -> MemberSet:
         """Add a node that asks to join. Returns the members, including the new one."""
         deadline = clock() + seconds
         self.change(AddMember(address, voter, node_id), seconds)
-        engine = self._node.engine
-
-        def committed(answer: Callable[[MemberSet], None]) -> None:
-            answer(MemberSet.of((known := engine.members_are()).index, known))
-
         while True:
-            members = self._ask(committed, deadline)
-            if members is not None and members.node_ids.get(members.named(address)) == node_id:
+            members = self._node.engine.state.committed_members
+            if members.node_ids.get(members.named(address)) == node_id:
                 return members
+            if self._node.failure is not None:
+                raise_copy(self._node.failure)
             if clock() >= deadline:
                 raise OutcomeUnknown(
                     f"{address} was let in, but this node was not told within {rounded(seconds)} s: join again, "
@@ -166,14 +153,15 @@ class ClusterAdmin:
         """Return all members, sorted by address, with what the leader reports about them."""
         engine = self._node.engine
         within = REPORT_WITHIN * engine.state.options.election_timeout
-        progress: Progress | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
+        said: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
+        progress, digests = ({}, {}) if said is None else (said.progress or {}, said.digests)
         known, leader = engine.state.members, engine.state.leader
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.address] = self._node.feature_level.release
 
         def member(address: str) -> Member:
-            match_index, last_contact, digest = (progress or {}).get(address, (None, None, None))
-            release = releases.get(address)
+            match_index, last_contact = progress.get(address, (None, None))
+            digest, release = digests.get(address), releases.get(address)
             return Member(
                 address,
                 address in known.voters,

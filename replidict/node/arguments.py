@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from types import CoroutineType, GeneratorType
-from typing import Any, TypeVar
+from typing import Any
 
 from replidict.errors import EncodingError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key
@@ -24,8 +24,6 @@ from replidict.security import TLS, Security, Strings, checked_address, is_same,
 #
 # These checks run before a call changes anything. If an argument is invalid, the `ValueError` names it.
 
-
-Entry = TypeVar("Entry", bound=tuple[bytes, ...])
 
 TTL_MAX = 100 * 365 * 86_400.0
 """The maximum time to live, in seconds. Larger values are reduced to this one."""
@@ -218,14 +216,15 @@ def number_of(value: object, name: str, what: str) -> int:
     return int(value)
 
 
-def in_commands(encoded: list[Entry], most: int, more: int = 0) -> Iterator[tuple[list[Entry], int]]:
+def in_commands(
+    encoded: list[tuple[bytes, bytes]], most: int, more: int
+) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
     """Split encoded entries into groups, one for each command. `most` is the maximum size of a group in bytes, but a
     larger entry gets a group of its own. Yields each group with its size. `more` is the overhead of each entry in
     bytes, on top of its key and value."""
     start, size = 0, sum(map(len, chain.from_iterable(encoded))) + more * len(encoded)
     if size <= most:
-        if encoded:
-            yield encoded, size
+        yield encoded, size
         return
     size = 0
     for end, entry in enumerate(encoded):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 from threading import get_ident
@@ -65,8 +65,6 @@ class HostConnection:
         self.reported = Latch()
         """Set when the first status report arrives. It is also set when this copy stops, so that nobody keeps waiting
         for a report."""
-        self.bytes_in_flight: Callable[[], int] = lambda: 0
-        """Returns the size of the commands that were sent to the node and are not applied here yet."""
         self.left: socket.socket | None = None
         """The socket of this connection, after `leave` was called. When a dict is closed, it waits until the node's
         process has closed the other end. If no other process uses the dict, the node's process first releases the
@@ -96,10 +94,7 @@ class HostConnection:
         """The index of the last entry that this copy includes."""
         return self._machine.applied_index
 
-    @property
-    def commit_index(self) -> int:
-        """The index of the last entry that this copy knows to be committed."""
-        return self._machine.applied_index
+    commit_index = last_applied
 
     @property
     def fresh_as_of(self) -> float:
@@ -115,11 +110,12 @@ class HostConnection:
         return None if self._route is None else (self._connections, self._route)
 
     def has_room(self, size: int) -> bool:
-        """Whether the cluster can store `size` more bytes of values, according to the node's last report."""
+        """Whether the cluster can store `size` more bytes of values, according to the node's last report. Other
+        processes may use up this room first. So the node checks it, too."""
         if self.standing is None:
             return True
         room = self.standing.status.room_bytes if self.alone else None
-        return not self.standing.disk_full and (room is None or size + self.bytes_in_flight() <= room)
+        return not self.standing.disk_full and (room is None or size <= room)
 
     @property
     def alone(self) -> bool:
@@ -128,17 +124,12 @@ class HostConnection:
 
     def send(self, command: bytes) -> bool:
         """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
-        return self._say(msg.Forward(command))
+        return self.say(msg.Forward(command))
 
     def ask(self, answer: Callable[[int | None], None]) -> None:
         """Request a read index, and call `answer` with it, or with None if the request fails."""
         if not self.request(msg.AskIndex, lambda said: answer(None if said is None else said.index)):
             answer(None)
-
-    def report(self, watchers: int, times: dict[int, int]) -> None:
-        """Report to the node how many watchers this process has, how long its writes took, and which log entry it
-        applied last."""
-        self._say(msg.Report(watchers, times, self.last_applied))
 
     # -- the connection -----------------------------------------------------------------------------------------------
 
@@ -149,12 +140,13 @@ class HostConnection:
         host's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
         connection."""
         self._number += 1
-        if not self._say(make(self._number)):
+        if not self.say(make(self._number)):
             return False
         self._requests[self._number] = answer
         return True
 
-    def _say(self, message: msg.FromAttached) -> bool:
+    def say(self, message: msg.FromAttached) -> bool:
+        """Send a message to the host. Returns False if there is no connection."""
         if self.connection is None or not self.accepted or self.connection.dead:
             return False
         self.connection.send(msg.encode(message))
@@ -169,7 +161,7 @@ class HostConnection:
     def leave(self) -> None:
         """End the connection, because this copy is stopping."""
         self.reported.set()
-        if self._say(msg.Leave()) and self.connection is not None:
+        if self.say(msg.Leave()) and self.connection is not None:
             self.left, self.connection = self.connection.detach(), None
         self.lost()
 
@@ -194,8 +186,8 @@ class HostConnection:
             answer(message)
 
 
-class AttachedLevel:
-    """The cluster's feature level, as the host's node reports it."""
+class ReportedCluster:
+    """The cluster's feature level and its clock, as the host's node reports them."""
 
     def __init__(self, machine: StateMachine, host: HostConnection) -> None:
         self._machine, self._host = machine, host
@@ -214,14 +206,8 @@ class AttachedLevel:
     def why_not(self, needed: int) -> str:
         """Return the error text for a write that needs a higher level than the cluster has."""
         standing = self._host.standing
-        return standing.too_high if standing is not None else ""
-
-
-class AttachedClock:
-    """The cluster's clock, as the host's node reports it."""
-
-    def __init__(self, machine: StateMachine, host: HostConnection) -> None:
-        self._machine, self._host = machine, host
+        known = standing.too_high if standing is not None else ""
+        return known or "the process that runs the node does not know this kind of write: give it this release, too"
 
     def now(self) -> int:
         """Return the cluster's time in milliseconds: the time in the node's last status report, plus the time that has
@@ -255,7 +241,12 @@ SEEK_EVERY = 0.02
 """How often this copy looks for a node while it is not connected to one, in seconds."""
 
 REFUSED_PAUSE = 0.5
-"""How long this copy waits before it connects again if too many processes share the node, in seconds."""
+"""How long this copy waits before it connects again if too many processes share the node, or if the node has failed, in
+seconds."""
+
+
+FAILS_AGAIN = 60.0
+"""If the node fails twice within this time, this copy stops instead of looking for another node process, in seconds."""
 
 
 class AttachedCopy(LocalNode):
@@ -270,21 +261,18 @@ class AttachedCopy(LocalNode):
         wake: Callable[[], None],
         seek: Callable[[], socket.socket | None],
         learn: Callable[[msg.Attached], None],
-        patience: float,
     ) -> None:
         """`seek` returns a socket that is connected to a node, or None if no process runs the node at the moment. If
         `seek` raises an exception, this copy stops. `learn` is called with the `Attached` message of each node that
-        accepts this process. Readers wait up to `patience` seconds for the first state."""
-        self._codec, self._options, self._seek, self._learn, self.patience = codec, options, seek, learn, patience
+        accepts this process."""
+        self._codec, self._options, self._seek, self._learn = codec, options, seek, learn
         self._begin(StateMachine(codec, options.history_entries), wake, "an attached process")
 
     def _begin(self, machine: StateMachine, wake: Callable[[], None], address: str) -> None:
         self.engine = host = HostConnection(machine, createPoller("auto"), address)
-        self.feature_level = AttachedLevel(machine, host)
-        self.cluster_clock = AttachedClock(machine, host)
+        self.feature_level = self.cluster_clock = ReportedCluster(machine, host)
         super().__init__(machine, host, self.feature_level, self._options, wake)
-        host.bytes_in_flight = self.proposals.bytes_in_flight
-        self._seek_at = float("-inf")
+        self._seek_at = self._failed_at = float("-inf")
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []
         self.withhold_copy()  # rule 4
@@ -419,9 +407,10 @@ class AttachedCopy(LocalNode):
     def _hello(self) -> msg.Attach:
         if not self.copied:
             return msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=True)
-        host, applied = self.engine, self.machine.applied_index
-        leases = list(self.leases.held)
-        return msg.Attach(msg.VERSION, THIS.version, os.getpid(), host.cluster_id, host.node_id, applied, leases, True)
+        host, leases = self.engine, list(self.leases.held)
+        return msg.Attach(
+            msg.VERSION, THIS.version, os.getpid(), host.cluster_id, host.node_id, host.last_applied, leases, True
+        )
 
     def _hear(self, body: bytearray) -> None:
         try:
@@ -452,6 +441,8 @@ class AttachedCopy(LocalNode):
                 host.refusal = None
                 self.locks.holder = holder_at(address)
             case msg.AttachRefused(why, try_again):
+                if self.engine.accepted:  # the node has failed
+                    try_again, self._failed_at = clock() >= self._failed_at + FAILS_AGAIN, clock()
                 if not try_again:
                     raise StorageError(why)
                 self.engine.refusal, self._seek_at = why, clock() + REFUSED_PAUSE
@@ -475,7 +466,7 @@ class AttachedCopy(LocalNode):
             raise WireError("protocol", "a state that is older than this copy")
         machine.load(
             self._rows,
-            _sessions(state),
+            ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in state.sessions),
             index=state.index,
             revision=state.revision,
             next_position=state.next_position,
@@ -488,7 +479,8 @@ class AttachedCopy(LocalNode):
             self.show_copy()
 
     def _report(self) -> None:
-        self.engine.report(self.history.watchers, self.statistics.times())
+        """Tell the node how many watchers this process has, how long its writes took, and what it has applied."""
+        self.engine.say(msg.Report(self.history.watchers, self.statistics.times(), self.machine.applied_index))
 
     @override
     def stop(self, failure: ReplidictError) -> None:
@@ -502,8 +494,3 @@ class AttachedCopy(LocalNode):
         self.history.waiters.wake_all()
         self.leases.stop(str(failure))
         self.step_end.end()
-
-
-def _sessions(state: msg.StateHeader) -> Iterator[tuple[int, Session]]:
-    for number, sequence, used, replies in state.sessions:
-        yield number, Session(sequence, used, tuple(replies))

@@ -13,8 +13,11 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from threading import get_ident
+
+from typing_extensions import override
 
 from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.logging_thread import Logger
@@ -75,9 +78,8 @@ class Backups:
 
     def __init__(self, node: RaftNode, directory: Path) -> None:
         """`directory` is the node's directory."""
-        self._node = node
-        self._directory = directory
-        self._readers: dict[object, int] = {}  # the thread id of each backup that is reading the node's file
+        self._node, self._directory = node, directory
+        self._readers: list[int] = []  # the thread id of each backup that is reading the node's file
         self._ended: ReplidictError | None = None
 
     @property
@@ -117,10 +119,8 @@ class Backups:
                 snapshot.copy(node.store.uri, temporary, origin, look_up=look_up)
             sync(temporary)
             return snapshot.check(temporary, look_up)
-        except _EndedError:
-            assert self._ended is not None
-            raise_copy(self._ended)
         except (StorageError, *FAILURES) as error:
+            self._check_open()
             if isinstance(error, StorageError) or is_damage(error):
                 self._end_if_damaged()
             raise not_made(target, error) from error
@@ -137,8 +137,7 @@ class Backups:
 
         def look_up() -> None:
             nonlocal synced
-            if self._ended is not None:
-                raise _EndedError
+            self._check_open()
             wanted()
             written = temporary.stat().st_size
             if written - synced >= SYNC_BYTES:
@@ -152,23 +151,25 @@ class Backups:
     def _connect(self) -> sqlite3.Connection:
         return sqlite3.connect(self._node.store.uri, uri=True)
 
+    def _check_open(self) -> None:
+        """Raise the error that stopped the node, if it has stopped."""
+        if self._ended is not None:
+            raise_copy(self._ended)
+
     @contextmanager
     def _reading(self) -> Iterator[None]:
         """Keep the node from closing its file during this block."""
-        me = object()
-        self._readers[me] = get_ident()
+        self._readers.append(get_ident())
         try:
-            # Check after registering, because `end` sets `_ended` before it looks for readers.
-            if self._ended is not None:
-                raise _EndedError
+            self._check_open()  # check after registering, because `end` sets `_ended` before it looks for readers
             yield
         finally:
-            del self._readers[me]
+            self._readers.remove(get_ident())
 
     def reads_here(self) -> bool:
         """Whether the calling thread is making a backup. If so, this call comes from a signal handler or finalizer that
         has interrupted the backup."""
-        return get_ident() in list(self._readers.values())
+        return get_ident() in self._readers
 
     def _end_if_damaged(self) -> None:
         """Check the node's own file. If it is damaged, stop the node and raise the error. Called when a backup has
@@ -177,15 +178,9 @@ class Backups:
         try:
             with self._reading():
                 snapshot.check_source(store.uri, store.name)
-        except _EndedError:
-            return  # the node has stopped in the meantime
         except StorageError as error:
-            damage = error
-
-            def end() -> None:
-                raise damage
-
-            self._node.call(end)
+            self._check_open()
+            self._node.call(partial(raise_copy, error))
             raise
 
     def end(self, reason: ReplidictError) -> None:
@@ -196,8 +191,9 @@ class Backups:
             time.sleep(READERS_PAUSE)
 
 
-class _EndedError(Exception):
-    """The node stopped while the backup was being made."""
+def not_made(target: Path, error: BaseException) -> ReplidictError:
+    """Return the error for a backup that could not be made."""
+    return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
 
 
 def _see_to_room(directory: Path, needed: int) -> None:
@@ -207,11 +203,6 @@ def _see_to_room(directory: Path, needed: int) -> None:
             errno.ENOSPC,
             f"{free >> 20} MiB are free, it takes {needed >> 20} MiB, and the node needs {ROOM >> 20} MiB to continue",
         )
-
-
-def not_made(target: Path, error: BaseException) -> ReplidictError:
-    """Return the error for a backup that could not be made."""
-    return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
 
 
 # -- scheduled backups ------------------------------------------------------------------------------------------------
@@ -239,35 +230,30 @@ UNFINISHED = "unfinished"
 _NAME = re.compile(r"(\d{12,})-\d{8}T\d{6}Z\.db")
 
 
-class Automatic:
+class Automatic(OwnThread):
     """The thread that makes a node's snapshots."""
 
     def __init__(self, backups: Backups, directory: Path, retain: int) -> None:
         """`directory` is the node's directory. If a process was killed while it was making a snapshot, this removes the
         unfinished file."""
-        self._backups = backups
-        self._directory = directory / DIRECTORY
-        self._retain = retain
+        super().__init__(self._make_due, f"{OWN_THREADS}snapshots")
+        self._backups, self._directory, self._retain = backups, directory / DIRECTORY, retain
         self._stopping = Latch()
         self._not_before = float("-inf")
         self._complained = False
         remove(self._directory / UNFINISHED)
-        self._thread = OwnThread(self._run, f"{OWN_THREADS}snapshots")
 
+    @override
     def start(self) -> None:
         """Start the thread, unless the node is configured to keep no snapshots."""
         if self._retain:
-            self._thread.start()
+            super().start()
 
     def stop(self) -> None:
         """Don't begin any more snapshots."""
         self._stopping.set()
 
-    def join(self) -> None:
-        """Wait until the thread has ended. Call `stop` first, and don't call this from that thread."""
-        self._thread.join()
-
-    def _run(self) -> None:
+    def _make_due(self) -> None:
         while not self._stopping.wait(LOOK_EVERY * (1 + random.random())):
             if clock() >= self._not_before and self._due():
                 self._take()

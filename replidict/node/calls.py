@@ -14,6 +14,7 @@ from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, Replidic
 from replidict.fork_hooks import process_id
 from replidict.logging_thread import Logger, LogThrottle
 from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write, result_of
 from replidict.node.reads import Read
@@ -30,9 +31,15 @@ def rounded(seconds: float) -> str:
 
 
 def is_current(node: LocalNode) -> bool:
-    """Whether this node already knows, without asking others, that its copy includes every acknowledged write."""
+    """Whether this node already knows, without asking others, that its copy includes every acknowledged write and no
+    key that has expired."""
     if node.failure is not None:
         raise_copy(node.failure)
+    if node.proposals.doubt is not node.proposals.settled:
+        return False
+    replicated = node.machine.coordination.clock
+    if replicated.deadlines and replicated.none_before <= node.cluster_clock.now():
+        return False
     engine = node.engine
     commit_index = engine.state.commit_index
     return engine.clock() < engine.read_index.lease_until and engine.state.last_applied >= commit_index
@@ -45,26 +52,57 @@ def is_recent(node: LocalNode, max_staleness: float) -> bool:
 
 def not_current(node: LocalNode, seconds: float) -> ReadTimeout:
     """Return the error for a read that no majority confirmed in time."""
+    if not seconds:  # for instance, because `transact` has used up its time with conflicts
+        return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
     return ReadTimeout(
         f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
         f"{node.needed}, or read this node's own copy"
     )
 
 
-def make_current(node: LocalNode, seconds: float) -> None:
+def submit_read(node: LocalNode, done: Callable[[], object], seconds: float, applied: bool = False) -> Read:
+    """Submit a linearizable read whose caller waits for up to `seconds`. `applied` has the same meaning as for
+    `Read`.
+
+    If callers in this process have given up on writes that may still be applied, the read first waits for a write that
+    changes nothing. The writes of a process are applied in order, so the earlier ones have then been applied or never
+    will be.
+    """
+    read, proposals = Read(done, applied), node.proposals
+    doubt = proposals.doubt
+    if doubt is proposals.settled:
+        node.reads.submit(read)
+        return read
+
+    def answered() -> None:
+        if isinstance(nothing.error, NotCommitted):
+            read.error = nothing.error
+            done()
+        else:
+            proposals.settled = doubt
+            node.reads.submit(read)
+
+    nothing = Write(NOTHING.operation, NOTHING.size, answered)
+    proposals.submit(nothing)
+    proposals.expire(nothing, seconds)
+    return read
+
+
+def make_current(node: LocalNode, seconds: float, applied: bool = False) -> None:
     """Wait until the node's copy includes every write that was acknowledged before the call. Raises `ReadTimeout` if
-    that takes longer than `seconds`."""
+    that takes longer than `seconds`. `applied` has the same meaning as for `Read`."""
     if is_current(node):
         return
     if in_node_thread():
         raise waits_for_itself(ReplidictError, "this read can't be confirmed to be up to date")
     done = WaitLock()
     done.acquire()
-    read = Read(done.release)
-    node.reads.submit(read)
-    if not node.wait(done, True, seconds):
+    read = submit_read(node, done.release, seconds, applied)
+    try:
+        if not node.wait(done, True, seconds):
+            raise not_current(node, seconds)
+    finally:  # also if a signal handler has raised an error, such as `KeyboardInterrupt`
         read.abandoned = True
-        raise not_current(node, seconds)
     if read.error is not None:
         raise_copy(read.error)
 
@@ -88,8 +126,13 @@ def write(
     done = WaitLock()
     done.acquire()
     submitted = Write(operation, size, done.release, before)
-    node.proposals.submit(submitted)
-    if not node.wait(done, True, seconds):
+    try:
+        node.proposals.submit(submitted)
+        answered = node.wait(done, True, seconds)
+    except BaseException:  # raised by a signal handler, such as `KeyboardInterrupt`
+        node.proposals.give_up(submitted)
+        raise
+    if not answered:
         error = given_up(node, submitted, seconds)
         if isinstance(error, NotCommitted) or not done.acquire(blocking=False):
             raise error
@@ -108,7 +151,7 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
         )
     return OutcomeUnknown(
         f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
-        "applied. Read with linearizable=True, once a majority is there, to find out"
+        "applied. To find out, read from the same dict with linearizable=True, before you close it"
     )
 
 
@@ -130,6 +173,12 @@ class Prepared(NamedTuple):
     size: int
     before: cmd.Operation | None = None
 
+
+NO_REVISION = 0
+"""No value ever has this revision, because revisions start at 1."""
+
+NOTHING = Prepared(cmd.Remove(encode_key(None), NO_REVISION), 1)
+"""A write that changes nothing."""
 
 Steps: TypeAlias = Generator[tuple[Prepared, float], cmd.Result, Returned]
 """A generator that yields operations, each with its timeout in seconds, and receives their results."""
@@ -177,27 +226,21 @@ class _WriteFuture(Future[Any]):
     callbacks, so a signal handler or a callback can call it.
     """
 
-    def __init__(
-        self,
-        node: LocalNode,
-        operation: cmd.Operation,
-        size: int,
-        seconds: float,
-        d: object,
-        unheard: Callable[[ReplidictError], object],
-    ) -> None:
-        """`unheard` is called if the write fails and the program drops the future without having asked for its
-        outcome. It must not block."""
+    def __init__(self, futures: Futures, operation: cmd.Operation, size: int, seconds: float, d: object) -> None:
         super().__init__()
-        self._unheard, self._asked = unheard, False
+        self._futures, self._asked = futures, False
         self.set_running_or_notify_cancel()
         self.deadline = clock() + seconds
-        self._node, self._seconds, self._process = node, seconds, process_id()
+        self._seconds, self._process = seconds, process_id()
         self._dict = d  # keeps the dict open until the write is done
         self._answered = Latch()
-        self.write: Write | None = Write(operation, size, self._answered.set)
+        self.write: Write | None = Write(operation, size, self._on_answer)
         self._outcomes: dict[str, object] = {}
         self.told = False  # set right before the callbacks run
+
+    def _on_answer(self) -> None:
+        self._answered.set()
+        self._futures.answered.put(self)
 
     @override
     def done(self) -> bool:
@@ -248,7 +291,7 @@ class _WriteFuture(Future[Any]):
             except ReplidictError as error:
                 outcome = error
         else:
-            outcome = given_up(self._node, write, self._seconds)
+            outcome = given_up(self._futures.node, write, self._seconds)
         outcome = self._outcomes.setdefault("it", outcome)
         write.done = lambda: None
         self.write = None  # this line and the next one break reference cycles
@@ -266,7 +309,8 @@ class _WriteFuture(Future[Any]):
     def __del__(self) -> None:
         outcome = getattr(self, "_outcomes", {}).get("it")  # missing if `__init__` raised
         if isinstance(outcome, ReplidictError) and not self._asked:
-            self._unheard(outcome)
+            self._futures.unheard.append(outcome)
+            self._futures.answered.put(None)
 
 
 class Futures:
@@ -274,10 +318,12 @@ class Futures:
     a lock."""
 
     def __init__(self, node: LocalNode, thread_name: str) -> None:
-        self._node = node
+        self.node = node
+        self.answered: SimpleQueue[_WriteFuture | None] = SimpleQueue()
+        """The answered futures. None only wakes the thread."""
+        self.unheard: deque[ReplidictError] = deque()
+        """The errors of writes whose futures the program has dropped without having asked for their outcome."""
         self._under_way: deque[_WriteFuture] = deque()
-        self._answered: SimpleQueue[_WriteFuture | None] = SimpleQueue()
-        self._unheard: deque[ReplidictError] = deque()  # errors of writes whose outcome the program never asked for
         self._log_throttle = LogThrottle(node.engine.address)
         self._at_rest = False  # whether the thread is waiting without a timeout
         self._over = False
@@ -290,29 +336,21 @@ class Futures:
         The future can't be cancelled. It gets the result, or the error that `write` would raise. This method itself
         raises `NotCommitted` if no thread can be started, or the node's `failure` if the node has stopped.
         """
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        if self.node.failure is not None:
+            raise_copy(self.node.failure)
         try:
             self._thread.start()
         except RecursionError:
             raise
         except RuntimeError as error:
             raise NotCommitted(f"this write was not sent: no thread can be started for futures: {error}") from error
-        future = _WriteFuture(self._node, operation, size, seconds, d, self._on_unheard)
-        write = future.write
-        assert write is not None
-        answered = write.done
-
-        def done() -> None:
-            answered()
-            self._answered.put(future)
-
-        write.done = done
-        self._node.proposals.submit(write)
+        future = _WriteFuture(self, operation, size, seconds, d)
+        assert future.write is not None
+        self.node.proposals.submit(future.write)
         self._under_way.append(future)
         # Check `_at_rest` only after adding the future, because `_patience` sets it before it looks for futures.
         if self._at_rest:
-            self._answered.put(None)  # wake the thread: there is a deadline now
+            self.answered.put(None)  # wake the thread: there is a deadline now
         return future
 
     def await_answers(self) -> None:
@@ -322,27 +360,22 @@ class Futures:
         if failures:
             logger.warning(
                 "%s: %d submitted writes had failed when this dict was closed, the first with %r",
-                *(self._node.engine.address, len(failures), failures[0]),
+                *(self.node.engine.address, len(failures), failures[0]),
             )
 
     def finish(self) -> None:
         """Let the thread end once all futures are resolved. Called when the node has stopped."""
         self._over = True
-        self._answered.put(None)
+        self.answered.put(None)
 
     def join(self) -> None:
         """Wait up to `CALLBACKS_WITHIN` seconds for the thread to end. Call `finish` first."""
         if not self._thread.join(CALLBACKS_WITHIN):
-            logger.warning("%s: a callback of a future is not done yet", self._node.engine.address)
-
-    def _on_unheard(self, error: ReplidictError) -> None:
-        self._unheard.append(error)
-        self._answered.put(None)
+            logger.warning("%s: a callback of a future is not done yet", self.node.engine.address)
 
     def _report_unheard(self) -> None:
-        """Log the errors of writes whose outcome the program never asked for."""
-        while self._unheard:
-            text = f"a submitted write has failed, and nobody asked for its result: {self._unheard.popleft()}"
+        while self.unheard:
+            text = f"a submitted write has failed, and nobody asked for its result: {self.unheard.popleft()}"
             self._log_throttle.log("submitted writes", clock(), text)
         self._log_throttle.tick(clock())
 
@@ -350,13 +383,13 @@ class Futures:
         while True:
             self._report_unheard()
             try:
-                future = self._answered.get(timeout=self._patience())
+                future = self.answered.get(timeout=self._patience())
             except Empty:
                 self._expire()
                 continue
             if future is not None:
                 self._tell(future)
-            elif self._over and self._answered.empty():
+            elif self._over and self.answered.empty():
                 break
             del future  # otherwise its result would stay in memory until the next future is done
         self._report_unheard()
@@ -386,4 +419,4 @@ class Futures:
         try:
             future.tell()
         except BaseException:
-            logger.exception("%s: a callback of a future failed", self._node.engine.address)
+            logger.exception("%s: a callback of a future failed", self.node.engine.address)

@@ -9,19 +9,29 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
 from math import ceil
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from typing_extensions import override
 
-from replidict.errors import ClosedError, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError
+from replidict.errors import (
+    ClosedError,
+    EncodingError,
+    LeaseLost,
+    LockLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+)
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
+from replidict.machine.key_map import pause
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.proposals import Consensus, Proposals, Write, result_of
+from replidict.node.reads import PAUSES
 from replidict.options import CLOCK_DRIFT
 from replidict.status import LockInfo
-from replidict.threads import Latch, SetOnce, end_daemons_quietly, start_program_thread
+from replidict.threads import Latch, SetOnce, end_daemons_quietly, in_node_thread, start_program_thread
 
 # -- lease renewal ----------------------------------------------------------------------------------------------------
 #
@@ -35,7 +45,7 @@ from replidict.threads import Latch, SetOnce, end_daemons_quietly, start_program
 #    renewal, but its clock may run a tenth faster than this machine's.
 # 3. A lease is lost when these nine tenths have passed, whether or not the cluster can be reached. It is also lost when
 #    an applied log entry ends it, or when the node stops. A lost lease stays lost, and is revoked if possible. The
-#    node's thread marks leases as lost, so it is late if the disk hangs. `check` looks at the clock itself.
+#    node's thread marks leases as lost. In case the disk hangs, another thread does this, too (`end_overdue`).
 # 4. A revocation is repeated until it is applied. Nothing has to wait for it, because the lease expires anyway.
 # 5. No `threading.Lock` protects the leases, because a signal handler or a finalizer may interrupt the code that holds
 #    it, and would then wait for it forever. Instead, a lease ends when it is removed from the dict `_held`, which only
@@ -46,6 +56,9 @@ from replidict.threads import Latch, SetOnce, end_daemons_quietly, start_program
 RENEW_AFTER = 1 / 3
 """The fraction of its ttl after which a lease is renewed."""
 
+REPEATED = (OutcomeUnknown, EncodingError)
+"""The errors after which a release is sent again. `EncodingError` means that its batch was too large."""
+
 REUSE_BEFORE = 0.5
 """An unused lease can be used again until this fraction of its ttl has passed since the last renewal."""
 
@@ -54,17 +67,18 @@ def _nothing(*_: object) -> None:
     pass
 
 
+Users: TypeAlias = dict[int, Callable[[str], object]]
+"""The users of a lease, such as lock requests. Maps the number of each user to its callback. If the lease is lost, each
+callback is called once with the reason, in the thread that notices the loss."""
+
+
 class HeldLease:
     """A lease that this process holds or has requested. `granted` is set once the cluster has granted it."""
 
-    def __init__(self, lease: int, ttl: float) -> None:
-        self.id = lease
-        self.ttl = ttl
+    def __init__(self, lease: int, ttl: float, users: Users) -> None:
+        self.id, self.ttl, self.users = lease, ttl, users
         self.counts_from = float("-inf")  # when the last acknowledged renewal was sent, on this machine's clock
         self.granted = False
-        self.users: dict[int, Callable[[str], object]] = {}
-        """The users of this lease, such as lock requests. Maps the number of each user to its callback. If the lease is
-        lost, each callback is called once with the reason, in the thread that notices the loss."""
         self.lost = SetOnce()
         self.why = ""
 
@@ -103,20 +117,14 @@ class HeldLeases:
         return (*self._held,)  # atomic even without the GIL, unlike `tuple(...)`
 
     def ask(
-        self,
-        ttl: float,
-        done: Callable[[], object] = _nothing,
-        *,
-        number: int = 0,
-        tell: Callable[[str], object] = _nothing,
+        self, ttl: float, done: Callable[[], object] = _nothing, users: Users | None = None
     ) -> tuple[HeldLease, Write]:
-        """Request a lease of `ttl` seconds. Its first user is registered under `number`, with the callback `tell`.
-        `done` is called when the request has been answered.
+        """Request a lease of `ttl` seconds, by default for one user without a callback. `done` is called when the
+        request has been answered.
 
         If the node has stopped, raises the error that stopped it.
         """
-        lease = HeldLease(self._engine.rng.getrandbits(62), ttl)
-        lease.users[number] = tell
+        lease = HeldLease(self._engine.rng.getrandbits(62), ttl, users or {0: _nothing})
         sent = self._engine.clock()
 
         def answered() -> None:
@@ -154,7 +162,7 @@ class HeldLeases:
             if not lease.lost.is_set() or lease.users.pop(number, None) is None:
                 self.changed = True
                 return lease
-        lease, _ = self.ask(ttl, number=number, tell=tell)
+        lease, _ = self.ask(ttl, users={number: tell})
         self._shared[ttl] = lease
         return lease
 
@@ -195,12 +203,18 @@ class HeldLeases:
         """Return how many seconds remain until the lease is lost, if it is not renewed again."""
         return 0.0 if lease.lost.is_set() else max(lease.until - self._engine.clock(), 0.0)
 
+    def end_overdue(self) -> None:
+        """Revoke the leases that were not renewed in time."""
+        for lease in list(self._held.values()):
+            if lease.granted and self._engine.clock() >= lease.until:
+                self.revoke(lease, _NOT_RENEWED)
+
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = _nothing) -> None:
         """Submit an operation, and repeat it until it is applied (rule 4). `done` is called when it is applied, or when
         the node has stopped."""
 
         def answered() -> None:
-            if isinstance(write.error, OutcomeUnknown):
+            if isinstance(write.error, REPEATED):
                 self.submit_until_applied(operation, done)
             else:
                 done()
@@ -212,16 +226,19 @@ class HeldLeases:
             done()  # the node has stopped
 
     def end_all(self, seconds: float) -> None:
-        """End all leases, because the dict is being closed. Waits up to `seconds` for the cluster to end them."""
+        """End all leases, because the dict is being closed. Waits up to `seconds` for the cluster to end them.
+
+        Without leases, this still sends a command if the cluster keeps a large result that only this process can
+        acknowledge.
+        """
         # Ending the leases makes calls that are waiting for locks fail. If the program is exiting, don't let daemon
         # threads print tracebacks for these errors.
         end_daemons_quietly()
         self._closing = True
         leases = list(self._held.values())
-        if not leases:
+        if not leases and not self._proposals.keeps_large_result:
             return
-        for lease in leases:
-            self._forget(lease, "the dict was closed")
+        self.stop("the dict was closed")
         done = Latch()
         self.submit_until_applied(cmd.EndLeases([lease.id for lease in leases]), done.set)
         done.wait(seconds)
@@ -230,9 +247,9 @@ class HeldLeases:
 
     def acknowledged(self, lease: HeldLease, sent: float) -> None:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
+        lease.counts_from = max(lease.counts_from, sent)  # do this first: `end_overdue` may run in another thread
         lease.granted = True
         self._look(lease.id)  # if the answer is late, the lease may already have ended
-        lease.counts_from = max(lease.counts_from, sent)
         self.due = min(self.due, lease.renewal)
 
     def step(self) -> None:
@@ -245,10 +262,8 @@ class HeldLeases:
         if now < self.due:
             return
         self.due = float("inf")
+        self.end_overdue()
         granted = [lease for lease in list(self._held.values()) if lease.granted]
-        for lease in granted:
-            if now >= lease.until:
-                self.revoke(lease, _NOT_RENEWED)
         living = [lease for lease in granted if lease.users and now < lease.until]
         renewal = min((lease.renewal for lease in living), default=float("inf"))
         if renewal <= now and not self._renewing:
@@ -294,7 +309,7 @@ class HeldLeases:
             self._look(number)
 
     def stop(self, why: str) -> None:
-        """Mark all leases as lost, because the node has stopped."""
+        """Mark all leases as lost."""
         for lease in list(self._held.values()):
             self._forget(lease, why)
 
@@ -302,7 +317,7 @@ class HeldLeases:
         """Forget all leases in a forked child. The leases belong to the parent, so their users are not called."""
         for lease in list(self._held.values()):
             lease.users.clear()
-            self._forget(lease, why)
+        self.stop(why)
 
 
 _NOT_RENEWED = "no renewal was acknowledged in time"
@@ -327,8 +342,8 @@ def milliseconds(seconds: float) -> int:
 #    command for this is repeated until it is applied. When a process dies, its requests end with its lease.
 # 3. A lock is held only as long as its lease. A lost lock stays lost.
 # 4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`. Only the
-#    node's thread uses `_by_name`, the index of requests by name. Other threads put the requests to add or remove into
-#    the queue `_changed`.
+#    node's thread uses `_by_row`, the index of requests. Other threads put the requests to add or remove into the queue
+#    `_changed`.
 # 5. `release` first submits the command that releases the lock, and then removes the request from the dict. If Ctrl-C
 #    interrupts it between these two steps, the program can call `release` again: a second command has no effect. If the
 #    program doesn't call it again, `step` releases the lock once the request is in `forgotten`. `LockRequest.releases`
@@ -369,8 +384,7 @@ class LockRequest:
     """The reason that error texts give if the lock is lost before its lease has ended."""
 
     def __init__(self, wanted: Wanted, number: int, woken: Callable[[], object]) -> None:
-        self.name = wanted.name
-        self.number = number
+        self.name, self.number, self.woken = wanted.name, number, woken
         self.answer = RequestState.ASKED  # the cluster's answer; set by the node's thread only
         self.over = False
         self.token = 0
@@ -379,7 +393,6 @@ class LockRequest:
         self.error: ReplidictError | None = None
         """The error that ended the request, or None if the request may be retried."""
         self.on_lost: deque[Callable[[], object]] = deque()
-        self.woken = woken
         self.releases: deque[Write] = deque()
         """The releases that this process has sent. There can be two, for instance if a signal handler interrupts
         `release` and calls it again."""
@@ -388,6 +401,11 @@ class LockRequest:
     def state(self) -> RequestState:
         """The state of the request, as this process sees it."""
         return RequestState.OVER if self.over else self.answer
+
+    @property
+    def rows(self) -> list[str]:
+        """The named rows of the state machine that change when the request is granted or lost."""
+        return [f"lock:{self.name}"]
 
     def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
@@ -435,6 +453,12 @@ class JobRequest(LockRequest):
     seen = False
     """Set when the program gets the job."""
 
+    @property
+    @override
+    def rows(self) -> list[str]:
+        waiting = f"waiting:{self.number}"
+        return [waiting] if self.job is None else [waiting, f"job:{self.job.position}"]
+
     @override
     def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         return cmd.TakeJob(self.name, self.number, self.lease.id, wait), 32 + len(self.name)
@@ -465,17 +489,10 @@ class LockRequests:
     """The lock requests of one process. Any thread may call the methods in the section "any thread", except `infos`.
     Only the node's thread may call the others."""
 
-    def __init__(
-        self,
-        engine: Consensus,
-        machine: StateMachine,
-        proposals: Proposals,
-        leases: HeldLeases,
-    ) -> None:
+    def __init__(self, engine: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
         self._engine, self._machine, self._proposals, self._leases = engine, machine, proposals, leases
         self._requests: dict[int, LockRequest] = {}
-        self._by_name: dict[str, dict[int, LockRequest]] = {}
-        self._by_job: dict[int, JobRequest] = {}  # the requests that hold a job, by the position of the job's key
+        self._by_row: dict[str, dict[int, LockRequest]] = {}
         self._changed: deque[LockRequest] = deque()  # requests to add to the index, or to remove from it
         self.forgotten: deque[LockRequest] = deque()
         """Granted requests that the program no longer refers to. Any thread may append to this, even in a signal
@@ -514,7 +531,7 @@ class LockRequests:
         if request.number in self._requests:
             request.over = True
             self._leases.submit_until_applied(request.ending())
-            self._drop(request)
+            self.forget(request)
 
     def release(self, request: LockRequest, done: Callable[[], object]) -> Write | None:
         """Release a lock. `done` is called when the release is applied. Returns None if the lock was already lost or
@@ -524,7 +541,7 @@ class LockRequests:
         request.over = True
 
         def answered() -> None:
-            if isinstance(write.error, OutcomeUnknown):
+            if isinstance(write.error, REPEATED):
                 self._leases.submit_until_applied(write.operation, done)
             else:
                 done()
@@ -532,7 +549,7 @@ class LockRequests:
         write = Write(request.ending(), 64, answered)
         request.releases.append(write)
         self._proposals.submit(write)
-        self._drop(request)
+        self.forget(request)
         return write
 
     def log_unreleased(self, request: LockRequest) -> None:
@@ -543,10 +560,6 @@ class LockRequests:
             request.what,
             request.name,
         )
-
-    def forget(self, request: LockRequest) -> None:
-        """Forget a request that has ended."""
-        self._drop(request)
 
     def check(self, request: LockRequest) -> None:
         """Raise `LockLost` if the lock may already belong to another holder."""
@@ -568,9 +581,21 @@ class LockRequests:
         if request.lost.is_set():
             _tell(request)
 
-    def _drop(self, request: LockRequest, lost: str | None = None) -> bool:
-        """Forget a request in this process. If its lock was lost, `lost` is the reason. Returns False if the request
-        was already forgotten."""
+    def end_work(self, request: LockRequest) -> None:
+        """Tell the leader's work to end, as if its lock was lost. The lock is held until it is released."""
+        if not request.lost.is_set():
+            request.why = "this candidate was stopped"
+            request.lost.set()
+
+    def abandon_work(self, request: LockRequest) -> None:
+        """Release the lock of a leader whose work has not ended in time."""
+        if request.number in self._requests:
+            _tell(request)
+            self.withdraw(request)
+
+    def forget(self, request: LockRequest, lost: str | None = None) -> bool:
+        """Forget a request that has ended. If its lock was lost, `lost` is the reason. Returns False if the request was
+        already forgotten."""
         if self._requests.pop(request.number, None) is None:
             return False
         if lost is not None:
@@ -585,18 +610,25 @@ class LockRequests:
     def _lose(self, request: LockRequest, why: str) -> None:
         """Mark a lock as lost, because its lease has ended or the cluster has ended the request. `why` is the
         reason."""
-        if self._drop(request, why):
+        if self.forget(request, why):
             _tell(request)
             request.woken()
 
-    def infos(self, now: int) -> tuple[LockInfo, ...]:
-        """Return the holders of all locks in the cluster, sorted by the name of the lock, then by token. `now` is the
-        cluster's time. Only the node's thread may call this."""
+    def infos(self, now: int, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of the lock `name`, or of all locks in the cluster, sorted by the name of the lock and by
+        token. `now` is the cluster's time."""
         offset = time.time() - now / 1000
+        locks = self._machine.coordination.locks.by_name
+        for _ in range(PAUSES):
+            records = [(each, locks.get(each)) for each in (sorted(locks) if name is None else [name])]
+            held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
+            if all(tickets for *_, tickets in held) or in_node_thread():
+                break
+            pause()  # the node's thread is just passing a lock from one holder to the next
         return tuple(
-            LockInfo(name, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, len(lock.queue))
-            for name, lock in sorted(self._machine.coordination.locks.by_name.items())
-            for ticket in lock.holders.values()
+            LockInfo(each, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, len(lock.queue))
+            for each, lock, tickets in held
+            for ticket in tickets
         )
 
     # -- node's thread -------------------------------------------------------------------------------------------------
@@ -619,17 +651,14 @@ class LockRequests:
         """Add new requests to the index, and remove those that have ended."""
         while self._changed:
             request = self._changed.popleft()
-            if not request.over:
-                self._by_name.setdefault(request.name, {})[request.number] = request
-                continue
-            if isinstance(request, JobRequest) and request.job is not None:
-                position = request.job.position
-                if self._by_job.get(position) is request:  # another thread of this process may have the job now
-                    del self._by_job[position]
-            if request.name in self._by_name:
-                self._by_name[request.name].pop(request.number, None)
-                if not self._by_name[request.name]:
-                    del self._by_name[request.name]
+            for row in request.rows:
+                requests = self._by_row.setdefault(row, {})
+                if request.over:
+                    requests.pop(request.number, None)
+                else:
+                    requests[request.number] = request
+                if not requests:
+                    del self._by_row[row]
 
     def _answered(self, request: LockRequest, write: Write, sent: float) -> None:
         if request.state is not RequestState.ASKED:
@@ -643,7 +672,7 @@ class LockRequests:
                 self.withdraw(request)
             else:
                 request.error = error
-            self._drop(request)
+            self.forget(request)
             request.woken()
             return
         self._leases.acknowledged(request.lease, sent)
@@ -660,19 +689,10 @@ class LockRequests:
     def on_rows_changed(self, names: Iterable[str]) -> None:
         """Check the requests for locks and jobs whose rows have changed. `names` are the names of all changed rows."""
         if self._requests:
+            self._settle()
             for name in names:
-                kind, _, which = name.partition(":")
-                if kind == "lock":
-                    self._look(which)
-                elif kind == "job" or kind == "waiting":
-                    request = self._by_job.get(int(which)) if kind == "job" else self._requests.get(int(which))
-                    if request is not None:
-                        self._compare(request)
-
-    def _look(self, name: str) -> None:
-        self._settle()
-        for request in list(self._by_name.get(name, {}).values()):
-            self._compare(request)
+                for request in list(self._by_row.get(name, {}).values()):
+                    self._compare(request)
 
     def _compare(self, request: LockRequest) -> None:
         """Update a request to match this node's state machine."""
@@ -680,8 +700,7 @@ class LockRequests:
             return
         token, waits = request.standing(self._machine)
         if token is not None:
-            if isinstance(request, JobRequest) and request.job is not None:
-                self._by_job[request.job.position] = request
+            self._changed.append(request)  # a granted job has another row
             if request.state is RequestState.WAITING:
                 request.token, request.answer = token, RequestState.HELD
                 request.woken()
@@ -694,14 +713,13 @@ class LockRequests:
 
     def look_at_all(self) -> None:
         """Check all requests, because a snapshot was installed."""
-        self._settle()
-        for name in list(self._by_name):
-            self._look(name)
+        for request in list(self._requests.values()):
+            self._compare(request)
 
     def abandon(self, why: str) -> None:
         """Forget all requests in a forked child, because they belong to the parent."""
         for request in list(self._requests.values()):
-            self._drop(request, why)
+            self.forget(request, why)
 
 
 def _tell(request: LockRequest) -> None:

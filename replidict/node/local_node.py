@@ -13,6 +13,7 @@ from threading import get_ident
 from typing import Any, TypeVar
 
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
+from typing_extensions import override
 
 from replidict.errors import (
     ClosedError,
@@ -33,7 +34,7 @@ from replidict.node.statistics import Statistics
 from replidict.node.watch_history import History
 from replidict.operating_system import PipeEnd, pipe
 from replidict.options import Options
-from replidict.status import Status
+from replidict.status import LockInfo, Status
 from replidict.threads import OWN_THREADS, Call, OwnThread, WaitLock, acquire, clock, in_node_thread, node_thread
 
 # -- postponed wakeups ------------------------------------------------------------------------------------------------
@@ -169,6 +170,12 @@ class LocalNode(ABC):
         self.await_copy()
         return self.call_and_wait(function)
 
+    def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of one lock, or of all locks, as soon as the copy may be read. This doesn't wait for the
+        node's thread, because `AsyncDict` calls it in the event loop."""
+        self.await_copy()
+        return self.locks.infos(self.cluster_clock.now(), name)
+
     def not_shown(self, seconds: float) -> ReplidictError:
         """Return the error for a read that has waited too long for the copy."""
         return ReadTimeout(
@@ -189,7 +196,7 @@ class LocalNode(ABC):
     def fail_calls(self, failure: ReplidictError) -> None:
         """Make every call and every read raise this error from now on."""
         self.failure = failure
-        self.machine.end(partial(raise_copy, failure))
+        self.machine.withhold(partial(raise_copy, failure))
         self.copied = True  # so that no reader waits any more
 
     # -- the node's thread --------------------------------------------------------------------------------------------
@@ -320,8 +327,8 @@ class Waker:
             end.close()
 
 
-class Ticker:
-    """Runs a node until `stop` is called or the node fails."""
+class Ticker(OwnThread):
+    """The thread that runs a node until `stop` is called or the node fails. Call `stop` before `join`."""
 
     def __init__(
         self,
@@ -333,15 +340,13 @@ class Ticker:
     ) -> None:
         """`check` is called regularly and may raise `StorageError`. When the node stops, `ending` is called first, with
         the reason. Then the waiting calls fail, and finally `ended` is called."""
-        self._node = node
-        self._waker = waker
-        self._ending = ending
-        self._ended = ended
-        self._check = check
+        super().__init__(self._run_node, f"{OWN_THREADS}{node.engine.address}")
+        self._node, self._waker = node, waker
+        self._ending, self._ended, self._check = ending, ended, check
         self._stopping = self._abandoned = False
         waker.listen(node.engine.poller)
-        self._thread = OwnThread(self._run, f"{OWN_THREADS}{node.engine.address}")
 
+    @override
     def start(self) -> None:
         """Start the thread. If this call is interrupted, for instance by Ctrl-C, the thread may already be running, so
         `stop` must still be called.
@@ -349,7 +354,7 @@ class Ticker:
         If no thread can be started, this stops the node and raises `RuntimeError`.
         """
         try:
-            self._thread.start()
+            super().start()
         except RuntimeError:
             self.end_unstarted()
             raise
@@ -357,7 +362,7 @@ class Ticker:
     def end_unstarted(self) -> None:
         """Stop a node whose thread was never started."""
         self._stopping = True
-        self._run()
+        self._run_node()
 
     def stop(self) -> None:
         """Stop the node. Idempotent."""
@@ -370,11 +375,7 @@ class Ticker:
         thread continues in the child."""
         self._abandoned = True
 
-    def join(self) -> None:
-        """Wait until the node has stopped. Call `stop` first, and don't call this from the node's thread."""
-        self._thread.join()
-
-    def _run(self) -> None:
+    def _run_node(self) -> None:
         with node_thread():
             try:
                 failure = self._step_until_it_ends()
@@ -401,10 +402,7 @@ class Ticker:
                 # Set this before checking for work, so that work that is queued after the check wakes this thread.
                 waker.sleeping = True
                 due = node.idle_until()
-                pause = min(due - clock(), LONGEST_PAUSE)
-                if self._stopping:
-                    break
-                poll(max(pause, 0.0))
+                poll(max(min(due - clock(), LONGEST_PAUSE), 0.0))
                 if self._abandoned:
                     break
                 waker.sleeping = False

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from decimal import Decimal
-from functools import wraps
 from itertools import chain
-from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from typing_extensions import override
 
-from replidict.errors import ClosedError, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, StorageError, brief
+from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, Codec, FaithfulCodec, decode_key, encode_key, value_of
+from replidict.machine.codec import DEFAULT_CODEC, Codec, FaithfulCodec, decode_key, value_of
 from replidict.machine.equality import key_at, place, places
 from replidict.machine.key_map import KeyMap
+from replidict.machine.outcomes import Item
 from replidict.machine.transactions import add, number
 from replidict.node.arguments import (
     encoded_key,
@@ -29,96 +29,11 @@ from replidict.node.arguments import (
     text_of,
     ttl_of,
 )
-from replidict.node.calls import Prepared, Steps, rounded
+from replidict.node.calls import NO_REVISION, NOTHING, Prepared, Steps, rounded
 from replidict.node.coordination import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.reads import SubMap
 from replidict.options import Options
-
-# -- bulk update ------------------------------------------------------------------------------------------------------
-#
-# Writes or removes many keys. If they don't all fit into one command, several commands are submitted in order.
-
-
-Pairs: TypeAlias = list[tuple[bytes, bytes]]
-Keys: TypeAlias = list[tuple[bytes]]
-Part = TypeVar("Part", bound=list[Any])
-
-
-def update(
-    parts: Iterable[tuple[Pairs, int]],
-    count: int,
-    seconds: float,
-    clock: Callable[[], float],
-    operation: Callable[[Pairs], cmd.Operation] = cmd.Update,
-) -> Steps[int]:
-    """Store all pairs in order, within `seconds`. `parts` has the pairs for each command, with their size in bytes, and
-    `count` is the total number of pairs. Returns the last revision, or 0 if there are no pairs."""
-
-    def store(pairs: Pairs, size: int, left: float) -> Steps[int]:
-        return (yield Prepared(operation(pairs), size), left)  # type: ignore[return-value]  # the result is a revision
-
-    revisions = yield from _in_turn(parts, store, count, seconds, clock, "stored")
-    return revisions[-1] if revisions else 0
-
-
-def delete(parts: Iterable[tuple[Keys, int]], count: int, seconds: float, clock: Callable[[], float]) -> Steps[int]:
-    """Remove the keys in `parts`, with one command for each part. Returns how many of them existed. The arguments are
-    like those of `update`.
-
-    The transaction that removes the keys doesn't report which of them existed. So right before it, another transaction
-    is applied, which only checks that all the keys are absent. If some exist, that check fails, and its result lists
-    them.
-    """
-
-    def remove(keys: Keys, size: int, left: float) -> Steps[int]:
-        look = cmd.Transact([(key, None) for (key,) in keys], [])
-        removal = cmd.Transact([], [cmd.Delete(key) for (key,) in keys])
-        present = yield Prepared(removal, size, look), left
-        return len(present) if isinstance(present, list) else 0
-
-    return sum((yield from _in_turn(parts, remove, count, seconds, clock, "removed")))
-
-
-def _in_turn(
-    parts: Iterable[tuple[Part, int]],
-    write: Callable[[Part, int, float], Steps[int]],
-    count: int,
-    seconds: float,
-    clock: Callable[[], float],
-    done: str,
-) -> Steps[list[int]]:
-    """Write the parts in order, and return their results. If a write fails, the error says how many entries had already
-    been written. `done` is the verb that the error uses: "stored" or "removed"."""
-    deadline, written, results = clock() + seconds, 0, list[int]()
-    for part, size in parts:
-        try:
-            results.append((yield from write(part, size, max(deadline - clock(), 0.0) if written else seconds)))
-        except (NotCommitted, OutcomeUnknown) as error:
-            if not written:
-                raise
-            raise in_part(written, count, error, done) from error
-        except (ClosedError, StorageError) as error:
-            if not written:
-                raise
-            raise type(error)(f"{error}; {_so_far(written, count, done)}") from error
-        written += len(part)
-    return results
-
-
-def in_part(written: int, whole: int, error: NotCommitted | OutcomeUnknown, done: str = "stored") -> OutcomeUnknown:
-    """Return the error for a call that failed after some entries had been written."""
-    others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
-    why = "its time ran out, or the majority was gone. Call it again to do the rest"
-    return OutcomeUnknown(
-        f"{_so_far(written, whole, done)}, and {others}: it was larger than Options(max_command_bytes=...), and "
-        + (str(error) if isinstance(error, LeaseLost) else why)
-    )
-
-
-def _so_far(written: int, whole: int, done: str) -> str:
-    return f"the first {written:,} of the {whole:,} entries of this call are {done}"
-
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
 #
@@ -138,12 +53,14 @@ def _so_far(written: int, whole: int, done: str) -> str:
 
 Answer = TypeVar("Answer")
 
-NO_REVISION = 0
-"""No value ever has this revision, because revisions start at 1."""
-
 
 def write_if_unchanged(
-    node: LocalNode, look: Callable[[], tuple[Prepared | None, Answer]], nothing: Prepared, what: str, seconds: float
+    node: LocalNode,
+    look: Callable[[], tuple[Prepared | None, Answer]],
+    nothing: Prepared,
+    what: str,
+    seconds: float,
+    first: Prepared | None = None,
 ) -> Steps[tuple[cmd.Result, Answer]]:
     """Submit the write that `look` returns. If the value has changed in the meantime, call `look` again. Returns two
     values: the result of the write (None if there was nothing to write) and the answer from `look`.
@@ -156,10 +73,17 @@ def write_if_unchanged(
         what: A description of the value for the error text, for instance "the last key". The error is raised if other
             writers keep changing the value.
         seconds: The timeout for the whole call.
+        first: A write to submit before the first call of `look`, or None. If its result is a list, that is all: the
+            list is returned, with the answer None.
     """
-    deadline, left, newer = node.clock() + seconds, seconds, False
+    deadline, newer = node.clock() + seconds, False
+    if first is not None or not node.copied:  # `look` would wait until the copy can be read
+        result = yield first or nothing, seconds
+        if isinstance(result, list):
+            return result, None  # type: ignore[return-value]  # there is no answer
+        newer = True
     while True:
-        write = None
+        write, left = None, seconds
         try:
             write, answer = look()
         except Exception:
@@ -196,19 +120,6 @@ def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: f
     return cmd.IncrementExpiring(encoded, amount, first, milliseconds(ttl_of(ttl)))
 
 
-def sum_of(key: Hashable, operation: cmd.Increment, result: cmd.Result) -> bytes:
-    """Return the encoded sum from the result of an increment. Raises `TypeError` if the stored value is not a number,
-    or `OverflowError` if the sum can't be stored."""
-    if isinstance(result, bytes):
-        return result
-    if result is None:
-        by = brief(DEFAULT_CODEC.decode(operation.by))
-        raise TypeError(f"the value of {brief(key)} is not a number to which {by} can be added; it is unchanged")
-    raise OverflowError(
-        f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
-    )
-
-
 def added(key: Hashable, present: bytes | None, by: Any, default: Any, codec: Codec) -> Any:
     """Add a number to a stored value, or to `default` if there is none, and return the sum. Raises `TypeError` or
     `OverflowError` if that is impossible, or `DecodingError` if the stored value can't be decoded."""
@@ -217,26 +128,6 @@ def added(key: Hashable, present: bytes | None, by: Any, default: Any, codec: Co
         return add(value, by)
     except (TypeError, OverflowError) as error:
         raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
-
-
-def increment_by_codec(
-    node: LocalNode, key: Hashable, operation: cmd.Increment, codec: Codec, options: Options, seconds: float
-) -> Steps[Any]:
-    """Increment a number that is encoded with the program's own codec. Returns the sum. Raises the same errors as
-    `with_sums`."""
-    asked = cmd.Transact([], [operation])
-
-    def look() -> tuple[Prepared, Any]:
-        made = with_sums(asked, node.machine, codec, options)
-        data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
-        if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
-            created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)
-            made = cmd.Transact(made.checks, [created])
-        return Prepared(made, len(operation.key) + len(data)), value_of(codec.decode, key, data)
-
-    nothing = Prepared(cmd.Transact([], []), 0)
-    _, answer = yield from write_if_unchanged(node, look, nothing, f"the value of {brief(key)}", seconds)
-    return answer
 
 
 def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Options) -> cmd.Transact:
@@ -263,96 +154,27 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Optio
     return cmd.Transact(checks, writes, asked.whole)
 
 
-# -- pop --------------------------------------------------------------------------------------------------------------
-#
-# Removes a key and returns its value. A value that this machine can't decode is not removed.
-#
-# Rules:
-#
-# 1. A value that every machine can decode is removed with one command.
-# 2. Any other value, and every value encoded with a program's own codec, is first read and decoded, and then removed if
-#    it is unchanged.
-
-
-Decode = Callable[[bytes], Any]
-
-_ANY_KEY = encode_key(None)
-
-
-def pop(node: LocalNode, decode: Decode, key: Hashable, encoded: bytes, seconds: float) -> Steps[Any]:
-    """Remove a key and return its value. Raises `KeyError` if there is no such key, `DecodingError` if the value can't
-    be decoded, or the same errors as `calls.write`."""
-    taken = yield from _take(decode, cmd.Take(encoded), seconds)
-    if taken is None:
-        raise KeyError(key)
-    if taken is not False:
-        return decode(taken[1])
-
-    def look() -> tuple[Prepared, Any]:
-        item = node.machine.find(key)
-        if item is None:
-            raise KeyError(key)
-        return _removal(cmd.Remove(encoded, item.revision)), value_of(decode, key, item.value)
-
-    nothing = _removal(cmd.Remove(encoded, NO_REVISION))
-    _, answer = yield from write_if_unchanged(node, look, nothing, f"the value of key {brief(key)}", seconds)
-    return answer
-
-
-def popitem(node: LocalNode, decode: Decode, seconds: float) -> Steps[tuple[Any, Any]]:
-    """Remove the key that was inserted last, and return it with its value. Raises `KeyError` if the dict is empty, and
-    otherwise the same errors as `pop`."""
-    taken = yield from _take(decode, cmd.Take(), seconds)
-    if taken is None:
-        raise KeyError("popitem(): dictionary is empty")
-    if taken is not False:
-        return decode_key(taken[0]), decode(taken[1])
-    nothing = _removal(cmd.Remove(_ANY_KEY, NO_REVISION, last=True))
-    _, answer = yield from write_if_unchanged(node, lambda: _last(node, decode), nothing, "the last key", seconds)
-    return answer
-
-
-def _take(decode: Decode, operation: cmd.Take, seconds: float) -> Steps[list[bytes] | Literal[False] | None]:
-    """Remove a key with one command (rule 1). Returns the encoded key and value, None if there is no such key, or False
-    if rule 2 applies."""
-    if decode is not DEFAULT_CODEC.decode:
-        return False
-    return (yield Prepared(operation, len(operation.key or b"")), seconds)  # type: ignore[return-value]
-
-
-def _last(node: LocalNode, decode: Decode) -> tuple[Prepared, tuple[Any, Any]]:
-    while True:
-        try:
-            items = node.machine.items
-            where, item = next(reversed(items.items()), (None, None))
-            if item is not None or not items:  # the iterator may also end early when the dict changes
-                break
-        except RecursionError:
-            raise
-        except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
-            pass
-    if item is None:
-        raise KeyError("popitem(): dictionary is empty")
-    key = key_at(where, item.key)
-    return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, value_of(decode, key, item.value))
-
-
-def _removal(operation: cmd.Remove) -> Prepared:
-    return Prepared(operation, len(operation.key))
-
-
 # -- write operations -------------------------------------------------------------------------------------------------
 #
 # The write operations, defined once for threads, coroutines, HTTP and clients of the node.
 #
 # Each operation encodes its arguments, yields writes, and turns their results into its own result. Threads and
 # coroutines wait for the results in their own ways.
+#
+# Rules:
+#
+# 1. If the entries of `update`, `set_many` or `delete_many` don't fit into one command, several commands are submitted
+#    in order.
+# 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
+#    removed with one command. Any other value, and every value encoded with a program's own codec, is first read and
+#    decoded, and then removed if it is unchanged.
 
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 Keyed: TypeAlias = cmd.Put | cmd.Add | cmd.CompareAndSet | cmd.Replace
 Written = TypeVar("Written", bound=Keyed)
+Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
 EXPIRING_BYTES = CHECKED_BYTES = 32
 """How many bytes a write in a transaction takes in addition to its key and value. `EXPIRING_BYTES` is for its ttl and
@@ -404,6 +226,12 @@ class Operations(Generic[K, V]):
         this one."""
         return found_key(key, self._options)
 
+    def _find(self, key: Hashable) -> Item | None:
+        return self._node.machine.find(key)
+
+    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
+        return encoded_pairs(pairs, self._codec, self._options)
+
     def _value(self, value: object) -> bytes:
         return encoded_value(value, self._codec, self._options)
 
@@ -429,14 +257,13 @@ class Operations(Generic[K, V]):
             return (yield Prepared(operation, len(encoded) + len(old) + len(data)), seconds) is True
 
         def look() -> tuple[Prepared | None, bool]:
-            item = self._node.machine.find(key)
+            item = self._find(key)
             if item is None or not self._equal(key, item.value, old):
                 return None, False
             return Prepared(modifiers.on(cmd.Replace(encoded, data, item.revision)), len(encoded) + len(data)), True
 
         nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
-        _, answer = yield from write_if_unchanged(self._node, look, nothing, f"the value of {brief(key)}", seconds)
-        return answer
+        return (yield from write_if_unchanged(self._node, look, nothing, f"the value of {brief(key)}", seconds))[1]
 
     def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
         """Compare two values with `==`, after the program's codec has decoded them."""
@@ -470,17 +297,60 @@ class Operations(Generic[K, V]):
         encoded = self._found(key)
         if encoded is None:
             raise KeyError(key)
-        return pop(self._node, self._decode, key, encoded, seconds)
+
+        def look() -> tuple[Prepared, Any]:
+            item = self._find(key)
+            if item is None:
+                raise KeyError(key)
+            return _removal(cmd.Remove(encoded, item.revision)), value_of(self._decode, key, item.value)
+
+        what = f"the value of key {brief(key)}"
+        take = self._take(encoded, self._size_of(key))
+        taken, value = yield from write_if_unchanged(self._node, look, NOTHING, what, seconds, take)
+        return self._decode(taken[1]) if isinstance(taken, list) else value
 
     def popitem(self, seconds: float) -> Steps[tuple[Any, Any]]:
         """Remove and return the pair that was inserted last."""
-        return popitem(self._node, self._decode, seconds)
+        taken, pair = yield from write_if_unchanged(
+            self._node, self._last, NOTHING, "the last key", seconds, self._take(None)
+        )
+        return (decode_key(taken[0]), self._decode(taken[1])) if isinstance(taken, list) else pair
+
+    def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
+        """Return the command that removes a key, or the last one, if every machine can decode its value (rule 2)."""
+        return Prepared(cmd.Take(key), len(key or b"") + size) if self._decode is DEFAULT_CODEC.decode else None
+
+    def _size_of(self, key: K) -> int:
+        """Return the size of a key's value, or 0 if it is not known yet.
+
+        A write that returns this value counts as so large, because all nodes keep the results of a batch until the next
+        one is applied. Without that, one batch could return the same large value to hundreds of callers.
+        """
+        item = self._find(key) if self._node.copied else None
+        return 0 if item is None else len(item.value)
+
+    def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
+        while True:
+            try:
+                items = self._node.machine.items
+                where, item = next(reversed(items.items()), (None, None))
+                if item is not None or not items:  # the iterator may also end early when the dict changes
+                    break
+            except RecursionError:
+                raise
+            except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
+                pass
+        if item is None:
+            raise KeyError("popitem(): dictionary is empty")
+        key = key_at(where, item.key)
+        return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, value_of(self._decode, key, item.value))
 
     def setdefault(self, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
         encoded, data = self._key(key), self._value(default)
         fresh = value_of(self._decode, key, data)  # decode the value before storing it, because decoding may fail
-        found = yield Prepared(cmd.SetDefault(encoded, data), len(encoded) + len(data)), seconds
+        size = len(encoded) + max(len(data), self._size_of(key))
+        found = yield Prepared(cmd.SetDefault(encoded, data), size), seconds
         assert isinstance(found, bytes)
         return fresh if found == data else value_of(self._decode, key, found)
 
@@ -490,32 +360,65 @@ class Operations(Generic[K, V]):
 
     def update(self, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
-        pairs: Iterable[tuple[Any, Any]] = chain(pairs_of(other), values.items())
-        encoded = encoded_pairs(pairs, self._codec, self._options)
-        parts = in_commands(encoded, self._options.max_command_bytes)
-        return update(parts, len(encoded), seconds, self._node.engine.clock)
+        encoded = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
+        return (yield from self._store(encoded, PLAIN, seconds)) if encoded else 0
 
     def set_many(self, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
         values."""
+        return (yield from self._store(self._pairs(pairs_of(pairs)), modifiers, seconds))
 
-        def together(part: Pairs) -> cmd.Operation:
+    def _store(self, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[int]:
+        def prepare(part: Pairs, size: int) -> Prepared:
+            if part and modifiers is PLAIN:
+                return Prepared(cmd.Update(part), size)
             writes: list[cmd.Write] = [modifiers.expiring(cmd.Put(key, value)) for key, value in part]
-            return fenced(cmd.Transact([], writes), modifiers.fence)
+            return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
 
-        encoded = encoded_pairs(pairs_of(pairs), self._codec, self._options)
-        if not encoded:
-            return (yield Prepared(together([]), 0), seconds)  # type: ignore[return-value]  # the result is a revision
-        parts = in_commands(encoded, self._options.max_command_bytes, 0 if modifiers is PLAIN else EXPIRING_BYTES)
-        operation = cmd.Update if modifiers is PLAIN else together
-        return (yield from update(parts, len(encoded), seconds, self._node.engine.clock, operation))
+        more = 0 if modifiers is PLAIN else EXPIRING_BYTES
+        results = yield from self._in_turn(pairs, more, prepare, seconds, "stored")
+        return results[-1]  # type: ignore[return-value]  # the results are revisions
 
     def delete_many(self, keys: Any, seconds: float) -> Steps[int]:
-        """Remove many keys. Returns how many were there."""
+        """Remove many keys. Returns how many were there.
+
+        The transaction that removes the keys doesn't report which of them existed. So right before it, another
+        transaction is applied, which only checks that all the keys are absent. If some exist, that check fails, and its
+        result lists them.
+        """
         found = [data for key in keys_of(keys) if (data := self._found(key)) is not None]
-        encoded = [(key,) for key in dict(zip(places(found), found, strict=True)).values()]  # 1 and 1.0 are one key
-        parts = in_commands(encoded, self._options.max_command_bytes, CHECKED_BYTES)
-        return delete(parts, len(encoded), seconds, self._node.engine.clock)
+        if not found:
+            return 0
+        encoded = [(key, key) for key in dict(zip(places(found), found, strict=True)).values()]  # 1 and 1.0 are one key
+
+        def prepare(part: Pairs, size: int) -> Prepared:
+            look = cmd.Transact([(key, None) for key, _ in part], [])
+            return Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look)
+
+        results = yield from self._in_turn(encoded, CHECKED_BYTES, prepare, seconds, "removed")
+        return sum(len(present) for present in results if isinstance(present, list))
+
+    def _in_turn(
+        self, entries: Pairs, more: int, prepare: Callable[[Pairs, int], Prepared], seconds: float, done: str
+    ) -> Steps[list[cmd.Result]]:
+        """Write all entries, with as many commands as they need (rule 1), and return the results. `prepare` gets the
+        entries of a command and their size, to which each contributes `more` bytes on top of its own.
+
+        If a write fails, the error says how many entries had already been written. `done` is the verb that it uses:
+        "stored" or "removed".
+        """
+        clock = self._node.engine.clock
+        deadline, written, results = clock() + seconds, 0, list[cmd.Result]()
+        for part, size in in_commands(entries, self._options.max_command_bytes, more):
+            try:
+                results.append((yield prepare(part, size), max(deadline - clock(), 0.0) if written else seconds))
+            except ReplidictError as error:
+                if not written:
+                    raise
+                so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
+                raise _in_part(error, so_far) from error
+            written += len(part)
+        return results
 
     def increment(
         self,
@@ -526,12 +429,30 @@ class Operations(Generic[K, V]):
         ttl: float | None = None,
     ) -> Steps[int | float | Decimal]:
         """Add to a number and return the sum. If that creates the key, it expires after `ttl` seconds."""
-        operation = increment_of(self._key(key), by, default, self._options, ttl)
-        if not isinstance(self._codec, FaithfulCodec):
-            return (yield from increment_by_codec(self._node, key, operation, self._codec, self._options, seconds))  # type: ignore[no-any-return]
-        size = len(operation.key) + len(operation.by) + len(operation.default)
-        data = sum_of(key, operation, (yield Prepared(operation, size), seconds))
-        return value_of(self._decode, key, data)  # type: ignore[no-any-return]
+        codec, options = self._codec, self._options
+        operation = increment_of(self._key(key), by, default, options, ttl)
+        if isinstance(codec, FaithfulCodec):
+            size = len(operation.key) + len(operation.by) + len(operation.default)
+            result = yield Prepared(operation, size), seconds
+            if isinstance(result, bytes):
+                return value_of(self._decode, key, result)  # type: ignore[no-any-return]
+            if result is None:
+                raise TypeError(
+                    f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
+                )
+            raise OverflowError(
+                f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
+            )
+
+        def look() -> tuple[Prepared, int | float | Decimal]:
+            made = with_sums(cmd.Transact([], [operation]), self._node.machine, codec, options)
+            data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
+            if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
+                created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)
+                made = cmd.Transact(made.checks, [created])
+            return Prepared(made, len(operation.key) + len(data)), value_of(self._decode, key, data)
+
+        return (yield from write_if_unchanged(self._node, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
 
     def expire(self, key: object, ttl: float | None, seconds: float) -> Steps[bool]:
         """Change or remove the ttl of a key. Returns whether the key exists."""
@@ -545,6 +466,22 @@ class Operations(Generic[K, V]):
         return (yield Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds) is True
 
 
+def _removal(operation: cmd.Remove) -> Prepared:
+    return Prepared(operation, len(operation.key))
+
+
+def _in_part(error: ReplidictError, so_far: str) -> ReplidictError:
+    """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
+    if isinstance(error, DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
+        return type(error)(f"{error}; {so_far}")
+    others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
+    why = "its time ran out, or the majority was gone. Call it again to do the rest"
+    return OutcomeUnknown(
+        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...), and "
+        + (str(error) if isinstance(error, LeaseLost) else why)
+    )
+
+
 class SubOperations(Operations[str, V]):
     """The operations of a sub-dict. They add the prefix to each key, and then work like those of the whole dict."""
 
@@ -552,17 +489,25 @@ class SubOperations(Operations[str, V]):
         super().__init__(node, codec, options)
         self._prefix = prefix
 
-    def full(self, key: object) -> str:
-        """Return the key in the whole dict: the prefix, followed by `key`."""
-        return key_under(self._prefix, key)
+    @override
+    def _key(self, key: object) -> bytes:
+        return super()._key(key_under(self._prefix, key))
 
     @override
-    def pop(self, key: str, seconds: float) -> Steps[Any]:
-        """Remove a key and return its value."""
-        try:
-            return (yield from super().pop(self.full(key), seconds))
-        except KeyError:
-            raise KeyError(key) from None
+    def _found(self, key: object) -> bytes | None:
+        return super()._found(key_under(self._prefix, key))
+
+    @override
+    def _find(self, key: Hashable) -> Item | None:
+        return super()._find(key_under(self._prefix, key))
+
+    @override
+    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
+        return super()._pairs([(key_under(self._prefix, key), value) for key, value in pairs])
+
+    @override
+    def put(self, key: str, value: V, modifiers: Modifiers) -> tuple[cmd.Operation, int]:
+        return super().put(key_under(self._prefix, key), value, modifiers)
 
     @override
     def popitem(self, seconds: float) -> Steps[tuple[Any, Any]]:
@@ -575,45 +520,10 @@ class SubOperations(Operations[str, V]):
             key, item = held.popitem()
             return _removal(cmd.Remove(item.key, item.revision)), (key, value_of(self._decode, key, item.value))
 
-        nothing = _removal(cmd.Remove(_ANY_KEY, NO_REVISION))
-        yield nothing, seconds  # once this is applied, the copy includes every key that was inserted before the call
-        _, answer = yield from write_if_unchanged(self._node, look, nothing, "the last key", seconds)
-        return answer
+        # Once the first write is applied, the copy includes every key that was inserted before the call.
+        return (yield from write_if_unchanged(self._node, look, NOTHING, "the last key", seconds, first=NOTHING))[1]
 
     @override
     def clear(self, seconds: float) -> Steps[None]:
         """Remove all keys of the sub-dict."""
         yield Prepared(cmd.DeletePrefix(self._prefix), len(self._prefix)), seconds
-
-    @override
-    def update(self, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
-        """Store many values."""
-        return super().update(self._all_under(chain(pairs_of(other), values.items())), {}, seconds)
-
-    @override
-    def set_many(self, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
-        """Store many values with the options of `set`."""
-        return super().set_many(self._all_under(pairs_of(pairs)), modifiers, seconds)
-
-    def _all_under(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[str, Any]]:
-        return [(self.full(key), value) for key, value in pairs]
-
-    @override
-    def delete_many(self, keys: Any, seconds: float) -> Steps[int]:
-        """Remove many keys."""
-        return super().delete_many([*map(self.full, keys_of(keys))], seconds)
-
-
-def _under_prefix(name: str) -> Callable[..., Any]:
-    """Return a method that adds the prefix to the key, and then calls the `Operations` method with this name."""
-    plain = getattr(Operations, name)
-
-    @wraps(plain)
-    def method(self: SubOperations[Any], key: object, *arguments: Any) -> Any:
-        return plain(self, self.full(key), *arguments)
-
-    return method
-
-
-for _name in ("put", "add", "compare_and_set", "replace", "delete", "setdefault", "increment", "expire"):
-    setattr(SubOperations, _name, _under_prefix(_name))

@@ -16,6 +16,8 @@ Rules:
    are still accepted.
 7. A write that needs a higher feature level than the cluster has is not added to a batch. It waits until the level
    rises, or is refused.
+8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
+   result, an empty batch acknowledges it.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ from replidict.machine.key_map import HAS_GIL, pause
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
 from replidict.node.statistics import Statistics
 from replidict.options import Options
-from replidict.storage.large_values import stored_by
+from replidict.storage.large_values import stored_by, stores_value
 
 WINDOW = 4
 """The maximum number of batches in flight. With a higher limit, each batch would contain fewer writes."""
@@ -62,6 +64,9 @@ RETRY_AFTER = 10
 ROOM_PATIENCE = 4
 """How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
 for that long."""
+
+LARGE_RESULT = 64 * 1024
+"""Smaller results stay on all nodes until the next write acknowledges them, in bytes."""
 
 REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in (LeaseLost, LockLost)}
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
@@ -187,12 +192,10 @@ class Write:
     def __init__(
         self, operation: cmd.Operation, size: int, done: Callable[[], object], before: cmd.Operation | None = None
     ) -> None:
-        self.operation = operation
-        self.size = size
+        self.operation, self.size, self.done = operation, size, done
         self.level = cmd.LEVEL_OF[type(operation)]
         if self.level > 1:  # for operations of level 1, the caller has already checked the arguments
             cmd.check(operation)
-        self.done = done
         self.result: cmd.Result = None
         self.error: ReplidictError | None = None
         self.sent = self.answered = False
@@ -234,17 +237,14 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class Proposals:
-    """The writes of one process. Any thread may use `submit`, `give_up`, `detach` and `busy`. The rest is for the
-    node's thread."""
+    """The writes of one process. Any thread may use `submit`, `give_up`, `detach`, `expire`, `busy`, `doubt` and
+    `settled`. The rest is for the node's thread."""
 
     def __init__(
         self, engine: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
     ) -> None:
-        self._engine = engine
-        self._level = level
-        self._statistics = statistics
-        self._options = options
-        self._wake = wake
+        self._engine, self._options, self._wake = engine, options, wake
+        self._level, self._statistics = level, statistics
         self._queue: deque[Write] = deque()
         self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
         self._leaving = count()
@@ -252,13 +252,16 @@ class Proposals:
         self._sequence = 0
         self._session: int | None = None
         self._nonce: bytes | None = None
-        self._opening = _Batch(0, [], b"")
+        self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
         self._snapshots = 0
         self._failure: ReplidictError | None = None
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
+        self.doubt = self.settled = object()
+        """`doubt` is replaced when a caller stops waiting for a write that may still be applied. When a read has found
+        out whether these writes are applied, it sets `settled` to the same object."""
         self.intercept: Callable[[Write], bool] | None = None
         """For tests of failures: a function that is called with each write. If it returns True, it has answered the
         write itself, and the write is not queued."""
@@ -286,8 +289,14 @@ class Proposals:
         self._wake()
 
     def give_up(self, write: Write) -> bool:
-        """Give up on a write because its caller's timeout has expired. Returns True if the write was never sent, which
+        """Give up on a write because its caller no longer waits for it. Returns True if the write was never sent, which
         means that it will never be applied."""
+        if self._abandon(write):
+            return True
+        self.doubt = object()
+        return False
+
+    def _abandon(self, write: Write) -> bool:
         # Set `abandoned` before reading `sent`. `_take_queued` sets `sent` before it reads `abandoned`, so at least one
         # of the two threads sees what the other has set.
         write.abandoned = True
@@ -298,8 +307,12 @@ class Proposals:
         return not write.sent
 
     def detach(self, write: Write, seconds: float) -> None:
-        """Let a write continue without its caller. If it is not answered within `seconds`, the node gives up on it, as
-        in `give_up`."""
+        """Let a write continue without its caller, for at most `seconds`."""
+        self.doubt = object()
+        self.expire(write, seconds)
+
+    def expire(self, write: Write, seconds: float) -> None:
+        """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
         heappush(self._left, (self._engine.clock() + seconds, next(self._leaving), write))
 
     @property
@@ -307,11 +320,17 @@ class Proposals:
         """Whether any write is queued or in flight, including those whose caller has given up."""
         return bool(self._queue or self._in_flight)
 
-    # -- node's thread -------------------------------------------------------------------------------------------------
+    @property
+    def keeps_large_result(self) -> bool:
+        """Whether all nodes keep a large result because no write has followed it (rule 8)."""
+        sizes = [
+            len(each) if isinstance(each, bytes) else sum(map(len, each))
+            for each in self._unacknowledged
+            if isinstance(each, bytes | list)
+        ]
+        return sum(sizes) > LARGE_RESULT
 
-    def bytes_in_flight(self) -> int:
-        """Return the size of the commands that were sent and are not applied here yet."""
-        return sum(len(batch.command) for batch in self._in_flight.values())
+    # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
         """Send new writes, and repeat those that may have been lost."""
@@ -320,13 +339,16 @@ class Proposals:
             self._expire_detached()
         self.unsent = bool(self._queue or self._in_flight)
         if not self.unsent:
-            return
+            if not self.keeps_large_result:
+                self._unacknowledged = []
+                return
+            self._begin_batch([])
         route = self._engine.forwarding.route()
         if route is None:
             return
-        if self._session is None:
-            self._open_session(route)
-            return
+        if self._session is None and not self._in_flight:
+            self._nonce = self._engine.rng.randbytes(16)
+            self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
         if not HAS_GIL:
             self._await_callers()
         now = self._engine.clock()
@@ -334,7 +356,7 @@ class Proposals:
         for batch in self._in_flight.values():
             if (batch.sent_by != route or batch.sent_at < again) and not self._send(batch, route, now):
                 return
-        while self._queue and len(self._in_flight) < WINDOW:
+        while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
             gathered = self._gather()
             if gathered is None or not self._send(gathered, route, now):
                 return
@@ -361,36 +383,33 @@ class Proposals:
                 heappush(self._left, first)
                 return
             if not write.answered:
-                self.give_up(write)
-
-    def _open_session(self, route: object) -> None:
-        opening, now = self._opening, self._engine.clock()
-        if opening.sent_by == route and opening.sent_at > now - RETRY_AFTER * self._options.election_timeout:
-            return
-        if self._nonce is None:
-            self._nonce = self._engine.rng.randbytes(16)
-            opening.command = cmd.encode(cmd.OpenSession(self._nonce))
-        self._send(opening, route, now)
+                self._abandon(write)  # there is a doubt about it already, or it changes nothing
 
     def _gather(self) -> _Batch | None:
         writes: list[Write] = []
         while not writes:
             writes, size = self._take_queued()
             if not writes:
-                if not self._refuse_first():
-                    return None
-                continue
+                return None
             try:
                 room = self._engine.forwarding.has_room(size)
+                if not room:  # `size` also counts values that are only returned
+                    stored = sum(len(value) for write in writes for value in stored_by(write.operation))
+                    room = stored < size and self._engine.forwarding.has_room(stored)
             except BaseException:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
-            if not room:
+            if not room and any(stores_value(write.operation) for write in writes):
                 patience = 0.0 if self._engine.forwarding.alone else ROOM_PATIENCE * self._options.heartbeat
                 if self._engine.clock() < writes[0].since + patience:
                     self._put_back(writes)
                     return None
                 writes = self._without_values(writes)
+        return self._begin_batch(writes)
+
+    def _begin_batch(self, writes: list[Write]) -> _Batch | None:
+        """Make the next batch, or refuse the writes if there is no memory for it."""
+        self._unacknowledged = []
         self._sequence += 1
         batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
         # Add the batch before encoding it, so that the callers get an error if the node stops meanwhile.
@@ -405,7 +424,8 @@ class Proposals:
         return batch
 
     def _take_queued(self) -> tuple[list[Write], int]:
-        """Take the writes for one batch from the queue, and return them with their size in bytes."""
+        """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
+        need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
         size = 0
         while self._queue:
@@ -414,6 +434,9 @@ class Proposals:
             except IndexError:
                 break  # another thread has just removed the last write, in `give_up`
             too_new = write.level > 1 and write.level > self._level.current
+            if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
+                self._refuse([write], NotCommitted(why))
+                continue
             if too_new or (writes and size + write.size > self._options.max_command_bytes):
                 self._queue.appendleft(write)
                 break
@@ -435,10 +458,10 @@ class Proposals:
         """Refuse writes that store a value, and return the others (rule 6)."""
         others = []
         for write in writes:
-            if next(stored_by(write.operation), None) is None:
-                others.append(write)
-            else:
+            if stores_value(write.operation):
                 self._refuse([write], DiskFull(self._disk_full()))
+            else:
+                others.append(write)
         return others
 
     def _disk_full(self) -> str:
@@ -448,19 +471,6 @@ class Proposals:
             "room that is left is for opening the node, reading and deleting. Delete keys, or make room on the disk, "
             "then write again"
         )
-
-    def _refuse_first(self) -> bool:
-        """Refuse the first queued write if it needs a feature level that the cluster won't reach soon (rule 7). Returns
-        False if the write was not refused."""
-        try:
-            write = self._queue.popleft()
-        except IndexError:
-            return False
-        if write.level <= self._level.current or (why := self._level.refusal(write.level)) is None:
-            self._queue.appendleft(write)
-            return False
-        self._refuse([write], NotCommitted(why))
-        return True
 
     def _encode(self, batch: _Batch) -> bytes:
         assert self._session is not None
@@ -489,6 +499,7 @@ class Proposals:
             if outcome.session == self._session:
                 self._on_batch(outcome)
         elif isinstance(outcome, SessionOpened) and outcome.nonce == self._nonce and self._session is None:
+            del self._in_flight[0]
             self._session, self._sequence = outcome.session, 0
         if self._queue:  # there may be room in the window now
             self.waiting = True
@@ -505,14 +516,20 @@ class Proposals:
         elif isinstance(results, Refusal):
             del self._in_flight[outcome.sequence]
             self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
-        elif len(results) < len(batch.writes):
-            # The node has replaced the batch with an empty one (see `Forwarding`).
-            del self._in_flight[outcome.sequence]
-            self._refuse(batch.writes, EncodingError(_too_large(len(batch.command))))
         else:
             del self._in_flight[outcome.sequence]
+            if len(results) < len(batch.writes):
+                # The node has replaced the batch. Either other processes that share the node have filled the disk, and
+                # the operations that store values are missing (see `AttachedProcesses`), or the batch was too large,
+                # and all of them are missing (see `Forwarding`).
+                if results or not self._engine.forwarding.has_room(self._options.max_frame_bytes):
+                    batch.writes = self._without_values(batch.writes)
+                if len(results) < len(batch.writes):
+                    self._refuse(batch.writes, EncodingError(_too_large(len(batch.command))))
+                    return
             if batch.writes:
                 self._statistics.count(len(batch.writes), batch.writes[0].since)
+            self._unacknowledged += results
             for write, result in zip(batch.writes, results, strict=False):
                 write.result, write.answered = result, True
                 write.done()
@@ -527,7 +544,7 @@ class Proposals:
         batches = list(self._in_flight.values())
         self._in_flight.clear()
         self._session = self._nonce = None
-        self._opening = _Batch(0, [], b"")
+        self._unacknowledged = []
         for batch in reversed(batches):
             if batch.snapshots != self._snapshots:
                 self._refuse(batch.writes, OutcomeUnknown("the session of this write ended before its answer came"))
@@ -539,7 +556,7 @@ class Proposals:
         replaced the log entries from which this node would have learned their results."""
         self._snapshots += 1
         self.unsent = True
-        for batch in (*self._in_flight.values(), self._opening):
+        for batch in self._in_flight.values():
             batch.sent_by = None
 
     def _refuse(self, writes: list[Write], error: ReplidictError) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from threading import get_ident
-from typing import Any
+from typing import Any, TypedDict, Unpack
 
 from typing_extensions import override
 
@@ -75,8 +75,7 @@ class ClockKeeper:
 
     def time_for_followers(self) -> int:
         """Leader: return the time to report to the followers."""
-        if self._engine.state.term != self._term:
-            self._begin()
+        self._begin()
         return self.now()
 
     def _begin(self) -> None:
@@ -103,8 +102,7 @@ class ClockKeeper:
 
     def _expire_due(self) -> int:
         """Leader: append a `Tick` if a key has expired. Returns the index of the last `Tick` that removes a key."""
-        if self._machine.coordination.clock.deadlines:
-            self.step()
+        self.step()
         return self._expiring
 
     def step(self) -> None:
@@ -230,16 +228,13 @@ class FeatureLevel:
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
-        old = self._older_than(needed)
-        patience = PATIENCE * self._engine.state.options.election_timeout
-        if not old and self._engine.clock() < self._news_at + patience:
-            return None
-        return self.why_not(needed)
+        may_rise = self._engine.clock() < self._news_at + PATIENCE * self._engine.state.options.election_timeout
+        return None if may_rise and not self._older_than(needed) else self.why_not(needed)
 
     def why_not(self, needed: int) -> str:
         """Return the error text for a write that needs a higher level. Thread-safe."""
         old = self._older_than(needed)
-        absent = [peer.address for peer in self._by_address() if not peer.connected]
+        absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
         if old:
             who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
             what = f"{who}: upgrade replidict there"
@@ -253,10 +248,8 @@ class FeatureLevel:
         )
 
     def _older_than(self, needed: int) -> list[Peer]:
-        return [peer for peer in self._by_address() if peer.release is not None and peer.release.level < needed]
-
-    def _by_address(self) -> list[Peer]:
-        return sorted(self._engine.peers.values(), key=lambda peer: peer.address)
+        peers = sorted(self._engine.peers.values(), key=lambda peer: peer.address)
+        return [peer for peer in peers if peer.release is not None and peer.release.level < needed]
 
 
 def _known(peer: Peer) -> Release:
@@ -268,6 +261,17 @@ def _known(peer: Peer) -> Release:
 # `RaftNode` is a member without a thread, sockets or a clock of its own. Its owner provides them, and calls `step`.
 
 
+class EngineArguments(TypedDict):
+    """The arguments of `Engine` that the owner of a node provides."""
+
+    options: Options
+    transport: MakeTransport
+    clock: Callable[[], float]
+    rng: random.Random
+    background: Background
+    snapshot_directory: Path
+
+
 class RaftNode(LocalNode):
     """One member of the cluster, with its store, state machine, Raft engine, writes and reads."""
 
@@ -276,42 +280,24 @@ class RaftNode(LocalNode):
     feature_level: FeatureLevel
 
     def __init__(
-        self,
-        store: Store,
-        *,
-        codec: Codec,
-        options: Options,
-        transport: MakeTransport,
-        clock: Callable[[], float],
-        rng: random.Random,
-        background: Background,
-        snapshot_directory: Path,
-        wake: Callable[[], None],
+        self, store: Store, *, codec: Codec, wake: Callable[[], None], **arguments: Unpack[EngineArguments]
     ) -> None:
         """Load the state from the store. Raises `StorageError` if that fails. After any exception, the caller must
         close the store."""
-        self.store = store
+        self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
-        self.engine = Engine(
-            store=store,
-            machine=machine,
-            transport=transport,
-            options=options,
-            clock=clock,
-            rng=rng,
-            background=background,
-            snapshot_directory=snapshot_directory,
-        )
+        self.engine = Engine(store=store, machine=machine, **arguments)
         self.feature_level = FeatureLevel(self.engine)
         self.engine.release_refusal = self.feature_level.meet
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.cluster_clock = ClockKeeper(self.engine, machine)
-        self.scrubber = Scrubber(store, machine, snapshot_directory, options.scrub_bytes_per_second, clock)
-        self.shrinker = Shrinker(store, clock)
+        directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
+        self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
+        self.shrinker = Shrinker(store, self.engine.clock)
         self.after_step: Callable[[], None] | None = None
         """Called at the end of each step, to send applied entries to attached processes."""
-        self._background = background
+        self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was under way at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
         self.engine.on_outcome = self._on_outcome
@@ -366,7 +352,8 @@ class RaftNode(LocalNode):
         self.withhold_copy()
         while engine.state.last_applied < engine.state.commit_index:
             engine.apply()
-        self.store.skip_revisions(self.machine)
+        if self.store.skip_revisions(self.machine):
+            self.history.reset()  # watchers may have seen later changes, which are lost
         last_index = engine.log.last_index
         while engine.state.members.voters == {engine.address} and engine.state.last_applied < last_index:
             self.step()
@@ -414,7 +401,10 @@ class RaftNode(LocalNode):
                 if self.proposals.waiting or self.proposals.unsent:
                     self.proposals.step()
                 if self.reads.new or engine.read_index.new:
-                    self._begin_reads()
+                    self.reads.step()
+                    engine.read_index.tick()
+                    if self.reads.new:  # no leader could be asked: a full step sets the timer for the next attempt
+                        engine.needs_full_step = True
                 engine.replicate()
             if history.newest != self.machine.revision:
                 history.follow()
@@ -445,13 +435,6 @@ class RaftNode(LocalNode):
                 self.shrinker.next_deadline(),
             )
 
-    def _begin_reads(self) -> None:
-        engine = self.engine
-        self.reads.step()
-        engine.read_index.tick()
-        if self.reads.new:  # no leader could be asked: a full step sets the timer for the next attempt
-            engine.needs_full_step = True
-
     @override
     def idle_until(self) -> float:
         engine = self.engine
@@ -474,12 +457,11 @@ class RaftNode(LocalNode):
         return engine.needs_full_step or engine.needs_replication or engine.clock() >= due
 
     def abandon(self, failure: ReplidictError) -> None:
-        """Release the files and sockets in a forked child, where the node's thread does not exist. From now on, all
-        calls raise `failure`."""
+        """Release the files in a forked child, where the node's thread does not exist. From now on, all calls raise
+        `failure`."""
         self.proposals.refuse(failure)
         self.leases.abandon(OF_PARENT)
         self.locks.abandon(OF_PARENT)
-        self.engine.transport.abandon()
         self.store.abandon()
         self.fail_calls(failure)
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from itertools import count
 from threading import get_ident
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeAlias, TypeVar
 
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fork_hooks import in_forked_child
@@ -35,6 +35,8 @@ from replidict.threads import in_node_thread
 # 4. The entry at the read index may be a `Tick` that is not committed yet. A `Tick` removes expired keys. Reads don't
 #    wait until it is applied, but continue as soon as these keys are hidden from readers. If the leader changes, the
 #    `Tick` may be lost, so the read index is requested again.
+# 5. Hiding keys changes neither the revision nor the locks. So `barrier` and `confirm` do wait until the `Tick` is
+#    applied.
 
 
 RETRY_PAUSE = 0.02
@@ -44,12 +46,12 @@ the leader in the meantime, the read asks again at once."""
 
 class Read:
     """A waiting read. The node's thread calls `done` once, when the read may continue or has failed. If it has failed,
-    `error` is set."""
+    `error` is set. If `applied` is True, it is not enough that expired keys are hidden (rule 5)."""
 
-    __slots__ = ("abandoned", "done", "error")
+    __slots__ = ("abandoned", "applied", "done", "error")
 
-    def __init__(self, done: Callable[[], object]) -> None:
-        self.done = done
+    def __init__(self, done: Callable[[], object], applied: bool = False) -> None:
+        self.done, self.applied = done, applied
         self.error: ReplidictError | None = None
         self.abandoned = False
 
@@ -66,7 +68,7 @@ def confirm(reads: Reads, doubtful: Callable[[], bool], tell: Callable[[], objec
         if read.error is None and doubtful():
             tell()
 
-    read = Read(answered)
+    read = Read(answered, applied=True)
     reads.submit(read)
 
 
@@ -74,8 +76,7 @@ class Reads:
     """The linearizable reads of one process. Any thread may call `submit`. Only the node's thread may use the rest."""
 
     def __init__(self, engine: Consensus, wake: Callable[[], None]) -> None:
-        self._engine = engine
-        self._wake = wake
+        self._engine, self._wake = engine, wake
         self.new: deque[Read] = deque()
         """Reads for which no read index has been requested yet."""
         self._asked: dict[int, list[Read]] = {}
@@ -136,9 +137,16 @@ class Reads:
 
     def release(self) -> None:
         """Release the reads whose read index this copy has reached."""
+        early = []
         while self.ready:
-            for read in heapq.heappop(self.confirmed)[2]:
+            index, number, reads = heapq.heappop(self.confirmed)
+            if index > self._engine.state.last_applied and any(read.applied for read in reads):  # rule 5
+                early.append((index, number, [read for read in reads if read.applied]))
+                reads = [read for read in reads if not read.applied]
+            for read in reads:
                 read.done()
+        for each in early:
+            heapq.heappush(self.confirmed, each)
 
     def stop(self, failure: ReplidictError) -> None:
         """Fail all reads, because the node has stopped."""
@@ -170,6 +178,7 @@ class Reads:
 
 
 Result = TypeVar("Result")
+Find: TypeAlias = Callable[[str], Item | None]
 
 TRIES = 3
 """How many times a read is tried on the dict itself before it uses a copy."""
@@ -225,16 +234,13 @@ def keys_in_order(
     one of these encoded keys, and the first list is empty.
     """
 
-    def read(index: KeyIndex) -> tuple[list[str], list[bytes]] | None:
+    def read(index: KeyIndex, find: object) -> tuple[list[str], list[bytes]] | None:
         texts = [] if isinstance(after, bytes) else index.texts(prefix, after, limit)
         left = None if limit is None or texts is None else limit - len(texts)
         others = [] if prefix or left == 0 else index.others(after if isinstance(after, bytes) else None, left)
         return None if texts is None or others is None else (texts, others)
 
-    found = _at_rest(machine, read)
-    if found is None:
-        found = _at_rest_or_never(read, machine.copy())
-    return found
+    return _at_rest(machine, prefix, read)[1]
 
 
 def pairs_in_order(
@@ -251,20 +257,11 @@ def pairs_in_order(
         revision, pairs = pairs_in_order(machine, under + prefix, behind, limit, reverse)
         return revision, [(key[len(under) :], item) for key, item in pairs]
 
-    def read(index: KeyIndex) -> tuple[int, list[tuple[str, Item]]] | None:
-        settled = machine.settled
+    def read(index: KeyIndex, find: Find) -> list[tuple[str, Item]] | None:
         keys = index.texts(prefix, after, limit, reverse)
-        if keys is None:
-            return None
-        return settled, [(key, item) for key in keys if (item := machine.find(key)) is not None]
+        return None if keys is None else [(key, item) for key in keys if (item := find(key)) is not None]
 
-    found = _at_rest(machine, read)
-    if found is not None:
-        return found
-    settled, held = machine.settled, machine.copy()
-    wanted = {key: item for key, item in held.items() if type(key) is str and key.startswith(prefix)}
-    keys = _at_rest_or_never(lambda index: index.texts(prefix, after, limit, reverse), wanted)
-    return settled, [(key, held[key]) for key in keys]
+    return _at_rest(machine, prefix, read)
 
 
 class SubMap:
@@ -316,8 +313,7 @@ class SubMap:
 
     def count(self) -> int:
         """The number of keys."""
-        found = _at_rest(self._machine, lambda index: index.count(self._prefix))
-        return len(self.copy()) if found is None else found
+        return _at_rest(self._machine, self._prefix, lambda index, _: index.count(self._prefix))[1]
 
 
 def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> list[tuple[Hashable, Item]]:
@@ -325,27 +321,38 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> list[tuple[Hashable
     return sorted(pairs, key=lambda pair: pair[1].position)
 
 
-def _at_rest(machine: StateMachine, read: Callable[[KeyIndex], Result | None]) -> Result | None:
-    """Call `read` with the index of keys, and return its result. If the dict changes during the call, try again.
-    Returns None if the dict has changed during all `TRIES` attempts, or if there is no index to use."""
+def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
+    """Call `read` with the index of keys, and with a function that finds an item. `read` returns None if it can't use
+    the index now. It gets a temporary index of the keys that begin with `prefix` if the dict has changed during all
+    `TRIES` attempts, or if there is no index to use.
+
+    Returns two values: the last revision that the result is sure to include, and the result.
+    """
     for _ in range(TRIES):
         index = _index(machine)
+        _await_entry(machine)
         settled, readable = machine.settled, machine.readable
-        len(readable)  # raises if the node has stopped
-        found = read(index) if index is not None else None
+        readable.get("")  # raises if the node has stopped
+        found = read(index, machine.find) if index is not None else None
         at_rest = machine.revision == settled == machine.settled and machine.readable is readable
         if at_rest and machine.key_index is index and found is not None:
-            return found
-    return None
-
-
-def _at_rest_or_never(read: Callable[[KeyIndex], Result | None], held: Mapping[Any, Item]) -> Result:
-    """Call `read` with a temporary index of these keys, and return its result."""
+            return settled, found
+    settled, held = machine.settled, machine.copy()
+    if prefix:
+        held = {key: item for key, item in held.items() if type(key) is str and key.startswith(prefix)}
     index = KeyIndex()
     index.fill(held)
-    found = read(index)
+    found = read(index, held.get)
     assert found is not None
-    return found
+    return settled, found
+
+
+def _await_entry(machine: StateMachine) -> None:
+    """If a log entry is being applied, wait a moment for its end."""
+    for _ in range(PAUSES):
+        if machine.settled == machine.revision or in_node_thread():
+            return
+        pause()
 
 
 def _index(machine: StateMachine) -> KeyIndex | None:
@@ -459,15 +466,13 @@ class ReadSet:
 
     def everything(self) -> Mapping[Hashable, Item]:
         """Return a copy of the dict. All later reads use the same copy."""
-        copy = self.copy
-        if copy is None:
+        if self.copy is None:
             if self._prefix:
-                copy = dict(in_insertion_order(self.page("", None, None)))
+                self.copy = dict(in_insertion_order(self.page("", None, None)))
             else:
-                copy = self._read(self._whole.copy)
+                self.copy = self._read(self._whole.copy)
                 self.whole = True
-            self.copy = copy
-        return copy
+        return self.copy
 
     def count(self, present: Mapping[Hashable, bool]) -> int:
         """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to

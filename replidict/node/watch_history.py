@@ -52,49 +52,24 @@ class Interest:
 
 
 @dataclass(eq=False, slots=True)
-class Waiter:
-    """One watcher."""
-
-    interest: Interest
-    wake: Callable[[], object]
-    """Wakes the watcher. It is called by the node's thread, or by the thread that closes the watch, and must not block
-    or raise an exception."""
-    first: int | None = None
-    """The number of the first piece of the `History` that may contain changes for the watcher. The node's thread sets
-    this number, and the watcher's `Cursor` resets it to None."""
-    closed: bool = False
-
-
-@dataclass(eq=False, slots=True)
 class Waiters:
-    """All watchers of one node, and an index of those that are waiting for changes."""
+    """The open cursors of one node, and an index of those that are waiting for changes."""
 
-    opened: set[Waiter] = field(default_factory=set)
-    queue: deque[Waiter] = field(default_factory=deque)
-    """Waiters that were armed or closed since the last call to `settle`."""
-    _of_all: dict[None, set[Waiter]] = field(default_factory=dict)  # watchers of all changes; the only key is None
-    _of_key: dict[Hashable, set[Waiter]] = field(default_factory=dict)
-    _of_prefix: dict[str, set[Waiter]] = field(default_factory=dict)
+    opened: set[Cursor] = field(default_factory=set)
+    queue: deque[Cursor] = field(default_factory=deque)
+    """Cursors that were armed or closed since the last call to `settle`."""
+    _of_all: dict[None, set[Cursor]] = field(default_factory=dict)  # watchers of all changes; the only key is None
+    _of_key: dict[Hashable, set[Cursor]] = field(default_factory=dict)
+    _of_prefix: dict[str, set[Cursor]] = field(default_factory=dict)
     _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
-    _found: list[Waiter] = field(default_factory=list)
+    _found: list[Cursor] = field(default_factory=list)
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def open(self, waiter: Waiter) -> None:
-        """Register a new waiter, which is not armed yet."""
-        self.opened.add(waiter)
-
-    def arm(self, waiter: Waiter) -> None:
-        """Have the node wake a waiter at the next change that concerns it. After this call, the caller must look for
+    def arm(self, waiter: Cursor) -> None:
+        """Have the node wake a cursor at the next change that concerns it. After this call, the caller must look for
         changes once more, or it may miss some."""
         self.queue.append(waiter)
-
-    def close(self, waiter: Waiter) -> None:
-        """Close a waiter, and wake it one last time. Idempotent."""
-        waiter.closed = True
-        self.opened.discard(waiter)
-        self.queue.append(waiter)
-        waiter.wake()
 
     def wake_all(self) -> None:
         """Wake all waiters, because the node has stopped."""
@@ -118,7 +93,7 @@ class Waiters:
         if len(self._lengths) > len(self._of_prefix):
             self._lengths = {len(prefix) for prefix in self._of_prefix}
 
-    def _place(self, interest: Interest) -> tuple[dict[Any, set[Waiter]], Hashable]:
+    def _place(self, interest: Interest) -> tuple[dict[Any, set[Cursor]], Hashable]:
         if interest.key is not None:
             (key,) = interest.key
             return self._of_key, key
@@ -148,7 +123,7 @@ class Waiters:
                 self._tell(waiting, number)
             groups.clear()
 
-    def _tell(self, waiting: set[Waiter], number: int) -> None:
+    def _tell(self, waiting: set[Cursor], number: int) -> None:
         for waiter in waiting:
             if waiter.first is None:
                 waiter.first = number
@@ -184,10 +159,9 @@ CHANGE_BYTES = 180
 
 
 class _Piece(msgspec.Struct, gc=False):
-    """Changes that were applied together, the revision of the last one, and their size in memory."""
+    """Changes that were applied together, and their size in memory."""
 
     changes: tuple[KeyChange, ...]
-    revision: int
     bytes: int
 
 
@@ -213,19 +187,19 @@ class History:
         """The number of open watches."""
         return len(self.waiters.opened)
 
-    def piece(self, number: int) -> tuple[KeyChange, ...] | None:
-        """Return the changes of the piece with this number, or None if it was dropped. The number must be below
-        `end`."""
+    def piece(self, number: int) -> tuple[KeyChange, ...]:
+        """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
+        below `end`."""
         piece = self._pieces.get(number)
-        return None if piece is None else piece.changes
+        return () if piece is None else piece.changes
 
     def find(self, revision: int) -> int:
         """Return the number of the first piece with changes after `revision`."""
         first = self._first
 
         def last_revision(number: int) -> int:
-            piece = self._pieces.get(number)
-            return 0 if piece is None else piece.revision
+            changes = self.piece(number)
+            return changes[-1].revision if changes else 0
 
         return first + bisect_right(range(first, self.end), revision, key=last_revision)
 
@@ -240,17 +214,12 @@ class History:
         if changes and changes[0].kind == "clear":
             self._drop_all(changes.pop(0).revision)
             self._announce_loss()
-        fresh = [] if not changes else self._keep(tuple(changes))
-        self.newest = revision
-        if self.waiters.queue:
-            self.waiters.settle()
-        if self.waiters.opened:
-            for number, piece in fresh:
-                self.waiters.find(piece, number)
-        self.announced = revision
+        if changes:
+            self._keep(tuple(changes))
+        self.newest = self.announced = revision
 
-    def _keep(self, changes: tuple[KeyChange, ...]) -> list[tuple[int, tuple[KeyChange, ...]]]:
-        """Add changes as one or more pieces. Returns each piece with its number."""
+    def _keep(self, changes: tuple[KeyChange, ...]) -> None:
+        """Add changes as one or more pieces, and find the watchers that they concern."""
         size = PIECE_BYTES + CHANGE_BYTES * len(changes)
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
@@ -260,20 +229,24 @@ class History:
         if len(changes) > self._most_entries or size > self._most_bytes:
             commands = [tuple(group) for _, group in groupby(changes, attrgetter("revision"))]
             if len(commands) > 1:
-                return [piece for command in commands for piece in self._keep(command)]
+                for command in commands:
+                    self._keep(command)
+                return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
-            return [(number, changes)]
-        while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
-            self._drop_first()
-        self._pieces[number] = _Piece(changes, changes[-1].revision, size)
-        self._entries += len(changes)
-        self._bytes += size
-        self.end += 1
-        return [(number, changes)]
+        else:
+            while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
+                self._drop_first()
+            self._pieces[number] = _Piece(changes, size)
+            self._entries += len(changes)
+            self._bytes += size
+            self.end += 1
+        if self.waiters.opened:
+            self.waiters.settle()
+            self.waiters.find(changes, number)
 
     def _drop_first(self) -> None:
         piece = self._pieces[self._first]
-        self.oldest = piece.revision  # rule 2
+        self.oldest = piece.changes[-1].revision  # rule 2
         self._first += 1
         del self._pieces[self._first - 1]
         self._entries -= len(piece.changes)
@@ -291,7 +264,8 @@ class History:
         self.waiters.find_all(self.end - 1)
 
     def reset(self) -> None:
-        """Drop the history, because a snapshot was installed: the changes that led to it are unknown."""
+        """Drop the history, because the changes that led to the current state are unknown: a snapshot was installed, or
+        the cluster was recovered."""
         self._machine.take_told()
         revision = self._machine.revision
         if revision != self.newest:
@@ -302,8 +276,7 @@ class History:
 
     def wake(self) -> None:
         """Wake the watchers for which there are new changes."""
-        if self.waiters.queue:
-            self.waiters.settle()
+        self.waiters.settle()
         self.waiters.wake()
 
 
@@ -322,28 +295,32 @@ class Cursor:
     """The position of one reader. Only one thread at a time may use it, but any thread may call `close`."""
 
     def __init__(self, history: History, interest: Interest, wake: Callable[[], object], after: int) -> None:
-        """Read the changes after the revision `after`. Raises `HistoryLost` if they were dropped."""
+        """Read the changes after the revision `after`. Raises `HistoryLost` if they were dropped.
+
+        `wake` is called when there are new changes, by the node's thread, and when the cursor is closed. It must not
+        block or raise an exception.
+        """
+        self.interest, self.wake = interest, wake
         self.revision = after
         """The reader has seen all changes up to this revision."""
+        self.first: int | None = None
+        """The number of the first piece that may contain new changes for the watcher. The node's thread sets this
+        number, and the cursor resets it to None."""
+        self.closed = False
+        """Whether the cursor was closed."""
         self._history, self._process = history, process_id()
-        self._waiter = Waiter(interest, wake)
         self._armed = False
         self._next: tuple[int, int] | None = (history.find(after), 0)
-        """The piece and the item where the search continues, or None while the waiter is armed."""
+        """The piece and the item where the search continues, or None while the cursor is armed."""
         if after < history.oldest:
             raise self._lost()
-        history.waiters.open(self._waiter)
+        history.waiters.opened.add(self)
         self._look_ahead(after, *self._next)
 
     @property
     def inherited(self) -> bool:
         """Whether the process that this one was forked from opened this cursor."""
         return self._process != process_id()
-
-    @property
-    def closed(self) -> bool:
-        """Whether the cursor was closed."""
-        return self._waiter.closed
 
     def read(self) -> Found | None:
         """Return the next changes that concern the watcher, or None if there are none. All of them have the same
@@ -354,7 +331,7 @@ class Cursor:
         while True:
             if self._next is None:
                 # Read `announced` first, because `follow` sets it last.
-                announced, first = self._history.announced, self._waiter.first
+                announced, first = self._history.announced, self.first
                 if first is None:
                     self.revision = max(self.revision, announced)
                     return None
@@ -387,18 +364,16 @@ class Cursor:
         self._next, self.revision = following, revision
 
     def _look(self, past: int, number: int, at: int) -> Found | None:
-        """Find the first changes after revision `past` that concern the watcher. If there are none, arm the waiter and
+        """Find the first changes after revision `past` that concern the watcher. If there are none, arm the cursor and
         return None."""
-        history, waiter = self._history, self._waiter
-        covers = waiter.interest.covers
+        history, covers = self._history, self.interest.covers
         while True:
             end = history.end
             while number < end:
                 piece = history.piece(number)
-                if piece is None and past < history.oldest:
+                if not piece and past < history.oldest:
                     raise self._lost()
-                for start in range(at, 0 if piece is None else len(piece)):
-                    assert piece is not None
+                for start in range(at, len(piece)):
                     revision = piece[start].revision
                     if revision > past and covers(place(piece[start].key)):
                         stop = start + 1
@@ -407,11 +382,11 @@ class Cursor:
                         changes = [change for change in piece[start:stop] if covers(place(change.key))]
                         return Found(revision, changes, number, start, stop)
                 number, at = number + 1, 0
-            if waiter.first is not None:  # it was woken for changes that it has already read
-                self._armed, waiter.first = False, None
+            if self.first is not None:  # it was woken for changes that it has already read
+                self._armed, self.first = False, None
             if self._armed:
                 return None
-            history.waiters.arm(waiter)  # rule 3: now look again
+            history.waiters.arm(self)  # rule 3: now look again
             self._armed = True
 
     def _lost(self) -> HistoryLost:
@@ -425,9 +400,13 @@ class Cursor:
         )
 
     def close(self) -> None:
-        """Close the cursor. Idempotent, and safe in any thread, signal handler or finalizer."""
-        if not self._waiter.closed:
-            self._history.waiters.close(self._waiter)
+        """Close the cursor, and wake its reader one last time. Idempotent, and safe in any thread, signal handler or
+        finalizer."""
+        if not self.closed:
+            self.closed = True
+            self._history.waiters.opened.discard(self)
+            self._history.waiters.queue.append(self)
+            self.wake()
 
 
 def from_elsewhere(revision: int, history: History) -> HistoryLost:

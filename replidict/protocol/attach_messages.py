@@ -146,7 +146,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
-    """The process can't attach; `why` is the reason. `try_again` is set if that may soon change."""
+    """The process can't attach; `why` is the reason. `try_again` is set if that may soon change. An attached process
+    gets this message if the node has failed."""
 
     why: str
     try_again: bool = False
@@ -162,11 +163,14 @@ class StateHeader(_AttachMessage, frozen=True, tag=3):
     kept: dict[str, bytes]
 
 
-class Rows(_AttachMessage, frozen=True, tag=4):
-    """Rows of the state, in order. Each has a position, key, value and revision. `last` is True if no more rows
-    follow."""
+Row = tuple[int, bytes, bytes, int]
+"""The position, key, value and revision of an item."""
 
-    rows: list[tuple[int, bytes, bytes, int]]
+
+class Rows(_AttachMessage, frozen=True, tag=4):
+    """Rows of the state, in order. `last` is True if no more rows follow."""
+
+    rows: list[Row]
     last: bool
 
 
@@ -230,13 +234,11 @@ decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
 
 def said_error(number: int, error: ReplidictError | ValueError | OSError) -> Said:
     """Return the answer to a request that has raised an error."""
-    name = type(error).__name__
-    known = hasattr(errors, name) or name in _OTHERS
-    return Said(number, error=name if known else "ReplidictError", text=str(error))
+    return Said(number, error=type(error).__name__, text=str(error))
 
 
 def raise_error(said: Said) -> None:
-    """Raise the error that an answer reports, if any."""
+    """Raise the error that an answer reports, if any: a `ReplidictError` if its name is unknown here."""
     if said.error:
         raise _OTHERS.get(said.error, getattr(errors, said.error, ReplidictError))(said.text)
 

@@ -226,6 +226,9 @@ class MembersAre(_Message, frozen=True, tag=15):
     learners: Names
     node_ids: NodeIds
     readers: Names
+    election_timeout: Seconds = 0.0
+    """For how many seconds after a message from the leader the sender votes for nobody else. Release 0.2.0 does not say
+    it."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""
@@ -313,6 +316,9 @@ Message = (
     | MembersRequest
     | MembersReply
 )
+
+LeaderReply = ReadIndexReply | ChangeReply | MembersReply
+"""An answer to a request that a member has sent to the leader."""
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Message).decode

@@ -17,11 +17,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from pathlib import Path
-from typing import TypeVar
 
 from replidict.errors import StorageError
-from replidict.logging_thread import LogThrottle
 from replidict.protocol.peer_messages import DigestAt
 from replidict.raft.state import Peer, RaftState
 from replidict.storage.directory import leave_note
@@ -36,9 +33,6 @@ REMEMBERED = 64
 PATIENCE = 5.0
 """How long the leader waits for a majority to agree before it logs that digests differ, in seconds."""
 
-MakeDigest = Callable[[], bytes]
-Kept = TypeVar("Kept")
-
 
 class _Comparison:
     """The digests of the members at one index, by address, and the one that a majority agrees on."""
@@ -52,23 +46,20 @@ class _Comparison:
 class DigestComparison:
     """Compares this node's digests with those of the other members."""
 
-    def __init__(self, state: RaftState, log_throttle: LogThrottle, directory: Path, digest: MakeDigest) -> None:
-        """`digest` returns the digest of the state at `state.last_applied`. `directory` is this node's directory, where
-        the note is left (rule 3)."""
-        self._state, self._log_throttle, self._directory, self._digest = state, log_throttle, directory, digest
+    def __init__(self, state: RaftState, digest: Callable[[], bytes]) -> None:
+        """`digest` returns the digest of the state at `state.last_applied`."""
+        self._state, self._digest = state, digest
         self.wanted: int | None = None
         """The index for which this node has yet to compute a digest for the leader, or None."""
         self.differing: frozenset[str] = frozenset()
         """On a leader, the members whose digest differs from the leader's. On a follower, the leader if its digest
         differs from this node's."""
-        self._known: dict[int, bytes] = {}  # this node's digests, by index
+        self._comparisons: dict[int, _Comparison] = {}  # by index
         self._same_at = 0  # the last index at which this node's digest was correct
         # Follower:
-        self._leaders: dict[int, bytes] = {}  # the leader's digests, by index
         self.answer: DigestAt | None = None
         """The digest to send with the next `AppendReply`, if there is a new one."""
         # Leader:
-        self._comparisons: dict[int, _Comparison] = {}
         self.latest: DigestAt | None = None
         """The leader's own digest in the most recent comparison."""
         self._next = float("-inf")  # when the next comparison is due
@@ -78,7 +69,6 @@ class DigestComparison:
         """Forget the other members' digests, because this node has become leader or has stepped down."""
         self._comparisons.clear()
         self._asked.clear()
-        self._leaders.clear()
         self.latest = self.wanted = self.answer = None
         self._next = float("-inf")
         self.differing = frozenset()
@@ -95,15 +85,11 @@ class DigestComparison:
         if now >= self._next and (self.latest is None or state.last_applied > self.latest.index):
             self._next = now + INTERVAL
             self.latest = mine = DigestAt(state.last_applied, self._digest())
-            _remember(self._known, mine.index, mine.digest)
-            begun = _Comparison(now)
-            _remember(self._comparisons, mine.index, begun)
-            begun.digests[state.address] = mine.digest
             for peer in state.peers.values():
                 # Make a message to this peer due at once, so that this step asks for the peer's digest. Once the peer
                 # has applied later entries, it can't compute the digest at this index any more.
                 peer.sent_at = float("-inf")
-            self._judge(mine.index, begun)
+            self._record(mine.index, state.address, mine.digest)
         if self.differing:
             self.differing &= state.peers.keys()
             self._log_difference(now)
@@ -114,9 +100,8 @@ class DigestComparison:
             if comparison.agreed is None and len(set(comparison.digests.values())) > 1:
                 if now - comparison.began > PATIENCE:
                     told = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
-                    self._log_throttle.log(
+                    self._state.warn(
                         "digests",
-                        now,
                         f"the members differ at entry {index} of the log, and no majority of the voters agrees: {told}."
                         " One of them has a wrong state, and nobody knows which: all go on. Compare their data, then "
                         "remove the wrong one from the cluster and let it join anew with an empty directory",
@@ -125,13 +110,11 @@ class DigestComparison:
                 return
 
     def question(self, peer: Peer) -> DigestAt | None:
-        """Leader: return the digest to send to this peer, or None if there is nothing to ask now. The peer answers with
-        its own digest at the same index."""
+        """Leader: return the latest digest if it is time to ask this peer for its own at the same index, otherwise
+        None."""
         latest, now = self.latest, self._state.clock()
-        if latest is None or (peer.digest is not None and peer.digest.index >= latest.index):
-            return None
         asked, at = self._asked.get(peer, (0, 0.0))
-        if asked == latest.index and now - at < INTERVAL:
+        if latest is None or (asked == latest.index and now - at < INTERVAL):
             return None
         self._asked[peer] = (latest.index, now)
         return latest
@@ -149,12 +132,20 @@ class DigestComparison:
     def hear_answer(self, peer: Peer, told: DigestAt) -> None:
         """Leader: record the digest that a peer has reported. Raises `StorageError` if a majority has a different
         digest than this node."""
-        comparison = self._comparisons.get(told.index)
-        if comparison is None or (peer.digest is not None and told.index < peer.digest.index):
-            return
-        peer.digest = told
-        comparison.digests[peer.address] = told.digest
-        self._judge(told.index, comparison)
+        if told.index in self._comparisons and (peer.digest is None or told.index >= peer.digest.index):
+            peer.digest = told
+            self._record(told.index, peer.address, told.digest)
+
+    # -- both ---------------------------------------------------------------------------------------------------------
+
+    def _record(self, index: int, address: str, digest: bytes) -> None:
+        """Add a member's digest. Raises `StorageError` if a majority has a different one at `index` than this node."""
+        comparison = self._comparisons.setdefault(index, _Comparison(self._state.clock()))
+        comparison.digests[address] = digest
+        if len(self._comparisons) > REMEMBERED:
+            del self._comparisons[next(iter(self._comparisons))]
+        if self._state.address in comparison.digests:
+            self._judge(index, comparison)
 
     def _judge(self, index: int, comparison: _Comparison) -> None:
         state, digests = self._state, comparison.digests
@@ -164,14 +155,13 @@ class DigestComparison:
                 comparison.agreed = digest
         if comparison.agreed is not None and comparison.agreed != mine:
             self._stop(index, mine, comparison.agreed)
-        if comparison.agreed is not None:
+        if comparison.agreed is not None or (not state.is_leader and digests.get(state.leader or "") == mine):
             self._same_at = max(self._same_at, index)
         for who, digest in digests.items():
             self.differing = self.differing - {who} if digest == mine else self.differing | {who}
             if digest != comparison.agreed and comparison.agreed is not None:
-                self._log_throttle.log(
+                state.warn(
                     f"the digest of {who}",
-                    state.clock(),
                     f"{who} has diverged: its state at entry {index} of the log is not that of the majority. It stops "
                     "when it hears that: remove it from the cluster and let it join anew with an empty directory",
                     logging.ERROR,
@@ -179,22 +169,23 @@ class DigestComparison:
 
     # -- follower -----------------------------------------------------------------------------------------------------
 
-    def hear_leader(self, asked: DigestAt | None, agreed: DigestAt | None) -> None:
+    def hear_leader(self, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
         """Follower: handle the digests in an `AppendEntries`. If `asked` is given, it is the leader's digest, and this
         node must answer with its own digest at the same index. If `agreed` is given, it is the digest that a majority
         has. Raises `StorageError` if this node had a different digest at the index of `agreed`."""
-        applied = self._state.last_applied
-        if agreed is not None:
-            mine = self._known.get(agreed.index)
-            if mine is not None and mine != agreed.digest:
+        applied, me = self._state.last_applied, self._state.address
+        if agreed is not None and (comparison := self._comparisons.get(agreed.index)) is not None:
+            mine = comparison.digests.get(me, agreed.digest)
+            if mine != agreed.digest:
                 self._stop(agreed.index, mine, agreed.digest)
         if self.wanted is not None and self.wanted < applied:
             self.wanted = None  # a snapshot has skipped that index
         if asked is None:
             return
-        _remember(self._leaders, asked.index, asked.digest)
-        if asked.index in self._known:
-            self.answer = DigestAt(asked.index, self._known[asked.index])
+        self.differing &= {leader}
+        self._record(asked.index, leader, asked.digest)
+        if (known := self._comparisons[asked.index].digests.get(me)) is not None:
+            self.answer = DigestAt(asked.index, known)
         elif asked.index >= applied and self.wanted is None:
             self.wanted = asked.index
             if asked.index == applied:
@@ -203,15 +194,8 @@ class DigestComparison:
     def make_wanted_digest(self) -> None:
         """Follower: compute the digest that the leader has asked for. The last applied index must be `wanted`."""
         index, digest = self._state.last_applied, self._digest()
-        self.wanted = None
-        _remember(self._known, index, digest)
-        self.answer = DigestAt(index, digest)
-        leader = self._state.leader
-        if leader is not None and index in self._leaders:
-            same = self._leaders[index] == digest
-            self.differing = frozenset() if same else frozenset({leader})
-            if same:
-                self._same_at = index
+        self.wanted, self.answer = None, DigestAt(index, digest)
+        self._record(index, self._state.address, digest)
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
@@ -224,10 +208,4 @@ class DigestComparison:
             f"it is, as evidence. To bring this node back, remove {state.address} from the cluster, then start it with "
             "an empty directory and join="
         )
-        raise StorageError(f"{state.store.name}: {text}{leave_note(self._directory, text)}")
-
-
-def _remember(where: dict[int, Kept], index: int, what: Kept) -> None:
-    where[index] = what
-    while len(where) > REMEMBERED:
-        del where[next(iter(where))]
+        raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from pathlib import Path
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
-from replidict.logging_thread import Logger, LogThrottle
+from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
@@ -45,21 +44,20 @@ class Elections:
     """Decides who leads. Only this class changes role, term and vote."""
 
     def __init__(
-        self, state: RaftState, outbox: Outbox, log: ReplicatedLog, on_role_change: Callable[[Role, Role], None]
+        self, state: RaftState, outbox: Outbox, log: ReplicatedLog, on_role_change: Callable[[], None]
     ) -> None:
-        """`on_role_change` is called with the old and the new role after each change."""
+        """`on_role_change` is called after each change of this node's role."""
         self._state, self._outbox, self._log = state, outbox, log
         self._on_role_change = on_role_change
         self._votes: set[str] = set()
-        self._asking_before: int | None = None  # during a pre-vote, the term in which this node would be a candidate
+        self._asked = (False, 0)  # what `_votes` are for: whether it is a pre-vote, and the term to lead
         self._heard_leader_at = state.clock() if self._has_others() else float("-inf")
         self._led_at: float | None = None
         self._abstain_until = float("-inf")
         self._hurried_until = float("-inf")
-        self._deadline = 0.0
-        self._restart_timer()
-        if not self._has_others():
-            self._deadline = state.clock()
+        self._deadline = state.clock()
+        if self._has_others():
+            self._restart_timer()
 
     def _has_others(self) -> bool:
         return self._state.members.voters != {self._state.address}
@@ -88,7 +86,7 @@ class Elections:
         if (role, term, leader) != before:
             logger.debug("%s: %s of term %d, leader %s", state.address, role.value, term, leader)
         if role is not before[0]:
-            self._on_role_change(before[0], role)
+            self._on_role_change()
 
     def follow(self, peer: Peer, term: int) -> None:
         """Follow `peer`, the leader of `term`. `term` must not be lower than the current term (figure 2, candidates).
@@ -109,7 +107,6 @@ class Elections:
         """Restart the election timer, because a message from the current leader has arrived."""
         state = self._state
         self._heard_leader_at = self._led_at = now = state.clock()
-        self._asking_before = None
         self._hurried_until = float("-inf")
         self._deadline = now + state.options.election_timeout * (1 + state.rng.random())
 
@@ -157,7 +154,7 @@ class Elections:
     def step_down(self, term: int, leader: str | None = None) -> None:
         """Become a follower in `term`, which must not be lower than the current term."""
         self._become(Role.FOLLOWER, term, leader)
-        self._asking_before = None
+        self._asked = (False, 0)  # ignore votes that are still in flight
 
     def see_term(self, term: int) -> None:
         """Become a follower if `term` is higher than the current one (figure 2, rules for all servers)."""
@@ -168,8 +165,7 @@ class Elections:
 
     def _request_votes(self, *, pre: bool, transfer: bool = False) -> None:
         state = self._state
-        self._votes = {state.address}
-        self._asking_before = state.term + 1 if pre else None
+        self._votes, self._asked = {state.address}, (pre, state.term + pre)
         log = state.log
         request = RequestVote(state.term, log.last_index, log.last_term, pre, transfer)
         for address in sorted(state.members.voters - {state.address}):
@@ -184,13 +180,12 @@ class Elections:
         self._count()
 
     def _count(self) -> None:
-        state = self._state
-        if not state.members.is_majority(self._votes):
-            return
-        if self._asking_before is not None:
-            self._become_candidate(transfer=False)
-        else:
-            self._lead()
+        if self._state.members.is_majority(self._votes):
+            is_pre, _ = self._asked
+            if is_pre:
+                self._become_candidate(transfer=False)
+            else:
+                self._lead()
 
     def _lead(self) -> None:
         state = self._state
@@ -200,13 +195,8 @@ class Elections:
 
     def on_vote_reply(self, peer: Peer, message: VoteReply) -> None:
         """Handle a reply to this node's request for a vote or a pre-vote (rules 3 and 4)."""
-        state = self._state
         self.see_term(message.term)
-        if message.pre:
-            counts = self._asking_before == message.asked == state.term + 1 and state.role is not Role.LEADER
-        else:
-            counts = state.role is Role.CANDIDATE and self._asking_before is None and message.asked == state.term
-        if counts and message.granted:
+        if message.granted and (message.pre, message.asked) == self._asked and not self._state.is_leader:
             self._votes.add(peer.address)
             self._count()
 
@@ -332,9 +322,8 @@ WORD_COUNTS = 5.0  # how long a notice is valid, in seconds
 class Superseded:
     """Handles notices that this node's cluster was recovered elsewhere."""
 
-    def __init__(self, state: RaftState, elections: Elections, log_throttle: LogThrottle, directory: Path) -> None:
-        """`directory` is this node's directory, where it leaves the note of rule 2."""
-        self._state, self._elections, self._log_throttle, self._directory = state, elections, log_throttle, directory
+    def __init__(self, state: RaftState, elections: Elections) -> None:
+        self._state, self._elections = state, elections
         self._told_at = self._since = float("-inf")
 
     def hear(self, said: SupersedeRequest) -> None:
@@ -359,10 +348,10 @@ class Superseded:
                 "was written to the new one is in the old directory alone. To go on with the new one, stop all nodes "
                 "of the old one"
             )
-            self._log_throttle.log("recoveries", now, text, logging.ERROR)
+            state.warn("recoveries", text, logging.ERROR)
             raise ReplidictError(text)
         if now - self._since >= PATIENCE * timeout:
-            note = supersede(self._directory, said.cluster_id, said.successor, said.founder, said.at)
+            note = supersede(state.directory, said.cluster_id, said.successor, said.founder, said.at)
             raise RemovedError(
                 f"{state.address} was left behind: it has stopped, and must not be opened any more. {note}"
             )

@@ -28,7 +28,6 @@ from pysyncobj.poller import Poller
 from typing_extensions import override
 
 from replidict.errors import StorageError, removed
-from replidict.logging_thread import LogThrottle
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
@@ -74,7 +73,7 @@ class Engine(SyncObj):
         snapshot_directory: Path,
     ) -> None:
         """`machine` must already contain the state from `store`."""
-        self.state = state = RaftState(store, options, clock, rng)
+        self.state = state = RaftState(store, options, clock, rng, snapshot_directory)
         self.machine = machine
         self.store, self.log, self.peers = state.store, state.log, state.peers
         self.address, self.clock, self.rng = state.address, state.clock, state.rng
@@ -82,30 +81,19 @@ class Engine(SyncObj):
         self.on_snapshot_installed: Callable[[], None] = lambda: None
         self.on_step: Callable[[], None] = lambda: None
         self.on_changes: Callable[[Changes], None] = lambda changes: None
-        self.release_refusal: Callable[[str, Release], str | None] = lambda address, release: (
-            None
-        )  # see `node.raft_node`
+        self.release_refusal: Callable[[str, Release], str | None]  # set by `node.raft_node`
         self.needs_full_step = True
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
-        self.log_throttle = LogThrottle(state.address)
         super().__init__(Node(state.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
         self.replicated_log = log = ReplicatedLog(state, self.transport)
-        self.elections = Elections(state, outbox, log, self._on_role_change)
+        self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
-        self.snapshots = InstallSnapshot(
-            state,
-            outbox,
-            self.elections,
-            self.log_throttle,
-            self._restart_from_snapshot,
-            background,
-            snapshot_directory,
-        )
-        self.digest_comparison = DigestComparison(state, self.log_throttle, snapshot_directory, machine.digest)
+        self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart_from_snapshot, background)
+        self.digest_comparison = DigestComparison(state, machine.digest)
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)
         self.follower = Follower(
@@ -115,9 +103,8 @@ class Engine(SyncObj):
         self.reconfiguration = Reconfiguration(
             state, outbox, log, self.replication, self.transfer, self.digest_comparison
         )
-        self.forwarding = Forwarding(state, outbox, self.elections, self.log_throttle, self.propose)
-        self.superseded = Superseded(state, self.elections, self.log_throttle, snapshot_directory)
-        self._directory = snapshot_directory
+        self.forwarding = Forwarding(state, outbox, self.elections, self.propose)
+        self.superseded = Superseded(state, self.elections)
         self._handlers: dict[type, Callable[[Peer, Any], None]] = {
             msg.RequestVote: self.elections.on_request_vote,
             msg.VoteReply: self.elections.on_vote_reply,
@@ -132,21 +119,14 @@ class Engine(SyncObj):
             msg.Propose: self.forwarding.on_propose,
             msg.ProposeRefused: self.forwarding.on_refused,
             msg.ReadIndexRequest: self.read_index.on_read_index_request,
-            msg.ReadIndexReply: self.read_index.on_read_index_reply,
+            msg.ReadIndexReply: outbox.on_reply,
             msg.ChangeRequest: self.reconfiguration.on_change_request,
-            msg.ChangeReply: self.reconfiguration.on_change_reply,
+            msg.ChangeReply: outbox.on_reply,
             msg.MembersRequest: self.reconfiguration.on_members_request,
-            msg.MembersReply: self.reconfiguration.on_members_reply,
-            msg.MembersAre: lambda peer, message: self.hear_of_members(message),
+            msg.MembersReply: outbox.on_reply,
+            msg.MembersAre: self._on_members_are,
         }
         log.follow_configuration()
-
-    def _on_role_change(self, before: Role, role: Role) -> None:
-        if role is LEADER:
-            self.replication.start_leading()
-        elif before is LEADER:
-            self.replication.stop_leading()
-            self.snapshots.stop_sending()
 
     # -- steps ------------------------------------------------------------------------------------------------------
 
@@ -168,6 +148,7 @@ class Engine(SyncObj):
         self.transport.tick(self.clock())
         self.elections.tick()
         self.snapshots.tick()
+        self.outbox.take_lost()
         self.transfer.tick()
         self.reconfiguration.tick()
         self.on_step()
@@ -176,7 +157,7 @@ class Engine(SyncObj):
         self.needs_replication = True
         self.replicate()
         self.reconfiguration.settle()
-        self.log_throttle.tick(self.clock())
+        self.state.log_throttle.tick(self.clock())
         if self.store.pending:
             self.needs_replication = True
 
@@ -293,6 +274,7 @@ class Engine(SyncObj):
         if peer is not None:
             self.needs_full_step = peer.connected = True
             peer.connections += 1
+            peer.election_timeout = 0.0  # the peer may have restarted with other `Options`, and is about to report it
             peer.reconnected()
             self.snapshots.reconnected(peer)
             self.outbox.send(peer, self.members_are())
@@ -320,9 +302,15 @@ class Engine(SyncObj):
 
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
-        known = self.state.committed_members
-        said = known.configuration()
-        return msg.MembersAre(self.state.term, known.index, said.voters, said.learners, said.node_ids, said.readers)
+        state, said = self.state, self.state.committed_members.stored()
+        return msg.MembersAre(
+            state.term, said.index, said.voters, said.learners, said.node_ids, said.readers,
+            state.options.election_timeout,
+        )  # fmt: skip
+
+    def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
+        peer.election_timeout = message.election_timeout
+        self.hear_of_members(message)
 
     def hear_from_non_member(self, message: msg.MembersAre) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
@@ -387,7 +375,7 @@ class Engine(SyncObj):
             )
             # Leave a note, because a supervisor may restart this node. If the cluster has removed this node by then, no
             # member connects to it to report the conflict again.
-            raise StorageError(f"{self.store.name}: {text}{leave_note(self._directory, text)}")
+            raise StorageError(f"{self.store.name}: {text}{leave_note(self.state.directory, text)}")
         if members.index == 0 and not self.log.last_index:
             self.elections.abstain(until=float("inf"))
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight

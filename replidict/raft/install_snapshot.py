@@ -5,7 +5,8 @@ Rules:
 1. The leader creates a SQLite file in the background and checks it. It sends the file in pieces, a few at a time, so
    that sending does not hold up heartbeats, writes or other followers.
 2. The leader keeps the log entries after the snapshot until the follower has caught up. There is a limit (see
-   `CATCH_UP`), because a follower that is slower than the writers never catches up.
+   `CATCH_UP`), because a follower that is slower than the writers, or has no room for the snapshot, never catches up.
+   A leader whose own disk is full doesn't keep them either.
 3. The follower checks the whole file in the background, installs it in one transaction, and only then reports it as
    installed. It discards a damaged snapshot and requests it again. It does not install a snapshot whose entries it
    already has.
@@ -25,12 +26,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from replidict.errors import StorageError
-from replidict.logging_thread import Logger, LogThrottle
+from replidict.logging_thread import Logger
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
-from replidict.storage import snapshot
+from replidict.storage import log, snapshot
 from replidict.storage.directory import is_damage, private, remove, spare_reserve
 from replidict.storage.snapshot import Snapshot
 from replidict.threads import Background, Call
@@ -50,9 +51,8 @@ than this to create and send, that time is the limit instead: the follower may b
 installing the snapshot."""
 
 CATCH_UP = 4
-"""Limits how long the leader keeps log entries for a follower that has installed a snapshot. That follower still lacks
-the entries that were appended while the snapshot was created, sent and installed. If there are `n` of them, the leader
-keeps entries for the follower until `CATCH_UP * n` new ones have been committed."""
+"""While the leader keeps the log for a follower, the log may exceed its usual size by at most this many times the size
+of the snapshot."""
 
 
 def tidy(directory: Path) -> None:
@@ -69,28 +69,23 @@ class InstallSnapshot:
         state: RaftState,
         outbox: Outbox,
         elections: Elections,
-        log_throttle: LogThrottle,
         restart: Callable[[], None],
         background: Background,
-        directory: Path,
     ) -> None:
         """`restart` loads the state of a snapshot that was just installed. Snapshots are created and checked by
-        `background`, and their files are in `directory`."""
+        `background`."""
         self._state, self._outbox, self._elections = state, outbox, elections
-        self._log_throttle, self._restart = log_throttle, restart
-        self._background = background
-        self._directory = directory
+        self._restart, self._background, self._directory = restart, background, state.directory
         self._making: Call[Snapshot] | None = None
         self._began = 0.0  # when the leader began to create the current snapshot
         self._current: Snapshot | None = None
         self._file: BinaryIO | None = None
-        self._not_before = float("-inf")  # when to try again after a failure
+        self._retry_at = float("-inf")  # when to try again after a failure
         self._incoming: _Incoming | None = None
         # During the pause after an I/O error (rule 5), this contains the leader and the latest piece received from it.
         self._postponed: tuple[Peer, SnapshotPiece] | None = None
-        self._ask_again_at = 0.0
         self.installed = 0
-        tidy(directory)
+        tidy(self._directory)
 
     # -- leader -----------------------------------------------------------------------------------------------------
 
@@ -106,7 +101,7 @@ class InstallSnapshot:
         self._send_pieces(peer)
 
     def _make(self) -> None:
-        if self._making is not None or self._state.clock() < self._not_before:
+        if self._making is not None or self._state.clock() < self._retry_at:
             return
         self._drop_current()
         store = self._state.store
@@ -127,19 +122,23 @@ class InstallSnapshot:
         if self._making is not None and self._making.done():
             made, self._making = self._making, None
             self._take(made)
-        least = GIVE_UP_AFTER * state.options.election_timeout
-        for peer in state.peers.values():
-            if not peer.connected and state.clock() - peer.heard_at > max(least, peer.heard_at - self._began):
-                peer.snapshot_sending, peer.log_kept_to = None, 0
-        if self._current is not None and not self._wanted():
-            self._drop_current()
+        if self._current is not None:
+            store = state.store
+            if not self._wanted():
+                self._drop_current()
+            elif SNAPSHOT in store.wanted_after:  # rule 2
+                if state.log.bytes > log.LOG_RETAIN_BYTES + CATCH_UP * self._current.size:
+                    del store.wanted_after[SNAPSHOT]
+                elif not store.has_room():
+                    del store.wanted_after[SNAPSHOT]
+                    store.tidy()
         incoming = self._incoming
         if incoming is not None and incoming.checking is not None and incoming.checking.done():
             self._incoming = None
             self._install(incoming)
-        if self._postponed is not None and state.clock() >= self._ask_again_at:
+        if self._postponed is not None and state.clock() >= self._retry_at:
             (peer, message), self._postponed = self._postponed, None
-            self._answer(peer, message, offset=0)
+            self._answer(peer, message)
 
     def _take(self, made: Call[Snapshot]) -> None:
         try:
@@ -155,26 +154,25 @@ class InstallSnapshot:
         """Log that a snapshot can't be created or read, and try again after a pause (rule 5)."""
         state = self._state
         self._drop_current()
-        self.stop_sending()
-        self._not_before = state.clock() + RETRY_PAUSE
-        needed = ", ".join(sorted(peer.address for peer in state.peers.values() if self._lacks_entries(peer)))
-        self._log_throttle.log(
+        for peer in state.peers.values():
+            peer.snapshot_sending = None
+        self._retry_at = state.clock() + RETRY_PAUSE
+        start = state.log.start.index
+        needed = ", ".join(sorted(peer.address for peer in state.peers.values() if peer.next_index <= start))
+        state.warn(
             "snapshots",
-            state.clock(),
             f"{needed or 'a follower'} needs a snapshot, which could not be made or read: {error}. This node goes on, "
             f"and tries again every {RETRY_PAUSE:g} s: see to its directory {self._directory}",
             logging.ERROR,
         )
 
-    def _lacks_entries(self, peer: Peer) -> bool:
-        return peer.next_index <= self._state.log.start.index
-
     def _wanted(self) -> bool:
+        """Whether a follower still needs the snapshot, or the entries after it (rule 2)."""
         state = self._state
+        now, least = state.clock(), GIVE_UP_AFTER * state.options.election_timeout
         return state.is_leader and any(
-            peer.snapshot_sending is not None
-            or (self._lacks_entries(peer) and peer.connected)
-            or peer.next_index <= state.commit_index <= peer.log_kept_to  # rule 2
+            (peer.snapshot_sending is not None or peer.next_index <= state.commit_index)
+            and (peer.connected or now - peer.heard_at <= max(least, peer.heard_at - self._began))
             for peer in state.peers.values()
         )
 
@@ -186,11 +184,6 @@ class InstallSnapshot:
         if self._current is not None:
             remove(self._current.path)
             self._current = None
-
-    def stop_sending(self) -> None:
-        """Stop sending the snapshot to all followers."""
-        for peer in self._state.peers.values():
-            peer.snapshot_sending = None
 
     def reconnected(self, peer: Peer) -> None:
         """Send unacknowledged pieces again: they may have been lost with the connection."""
@@ -244,10 +237,7 @@ class InstallSnapshot:
                 return  # this leader can't have sent such a snapshot
             peer.snapshot_sending = None
             peer.acknowledged(message.last_index)
-            peer.next_index = peer.match_index + 1
-            peer.probing = True
-            last = state.log.last_index
-            peer.log_kept_to = last + CATCH_UP * (last - message.last_index)
+            peer.probe(peer.match_index + 1)
             return
         if message.offset < peer.snapshot_acked or not message.offset:
             # continue at the offset that the follower asks for
@@ -261,26 +251,25 @@ class InstallSnapshot:
         """Follower: handle a piece of a snapshot (figure 13, InstallSnapshot)."""
         state = self._state
         if message.term < state.term:
-            self._outbox.send_after_commit(peer, SnapshotReply(state.term, message.snapshot_id, 0, False, 0))
+            self._answer(peer, message)
             return
         self._elections.follow(peer, message.term)
         if self._is_no_news(message.last_index, message.last_term):
             self._answer(peer, message, installed=True)
-            return
-        if self._postponed is not None:
+        elif self._postponed is not None:
             self._postponed = peer, message
-            return
-        try:
-            self._take_piece(peer, message)
-        except OSError as error:
-            self._postpone(peer, message, error)
+        else:
+            try:
+                self._take_piece(peer, message)
+            except OSError as error:
+                self._postpone(peer, message, error)
 
     def _take_piece(self, peer: Peer, message: SnapshotPiece) -> None:
         """Write a piece to the file if it is the next one. Raises `OSError` if there is no space or writing fails."""
         incoming = self._incoming
         if incoming is None or incoming.message.snapshot_id != message.snapshot_id:
             if message.offset != 0:
-                self._answer(peer, message, offset=0)
+                self._answer(peer, message)
                 return
             self.forget_incoming()
             spare_reserve(self._directory, 2 * message.total_bytes)  # once for the file, and once for installing it
@@ -301,10 +290,9 @@ class InstallSnapshot:
         state = self._state
         self.forget_incoming()
         remove(self._directory / INCOMING)
-        self._postponed, self._ask_again_at = (peer, message), state.clock() + RETRY_PAUSE
-        self._log_throttle.log(
+        self._postponed, self._retry_at = (peer, message), state.clock() + RETRY_PAUSE
+        state.warn(
             "incoming snapshots",
-            state.clock(),
             f"this node needs a snapshot from {peer.address}, and can't write or read it: {error}. It asks again every "
             f"{RETRY_PAUSE:g} s, and its copy of the dict is old until then: see to its directory {self._directory}",
             logging.ERROR,
@@ -336,7 +324,7 @@ class InstallSnapshot:
             intact = intact and (checked.index, checked.term) == (message.last_index, message.last_term)
         if not intact:
             text = f"a snapshot from {peer.address} arrived damaged: {why}"
-            self._log_throttle.log(f"snapshots from {peer.address}", state.clock(), text)
+            state.warn(f"snapshots from {peer.address}", text)
         if intact and not self._is_no_news(message.last_index, message.last_term):
             self._outbox.commit_and_send()
             try:

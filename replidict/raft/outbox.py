@@ -1,17 +1,16 @@
-"""Sends messages to peers, changes the log, and tracks requests to the leader."""
+"""Sends messages to peers, tracks requests to the leader, and changes the log."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from pysyncobj.node import Node
 
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import AppendReply, Entry, Message, SnapshotReply
+from replidict.protocol.peer_messages import AppendReply, Entry, LeaderReply, Message, SnapshotReply
 from replidict.raft.state import LEADER, Peer, RaftState
 
 # -- outbox -----------------------------------------------------------------------------------------------------------
@@ -55,9 +54,6 @@ class TransportInterface(Protocol):
     def destroy(self) -> None:
         """Close everything. Idempotent."""
 
-    def abandon(self) -> None:
-        """Close the file descriptors without sending anything. Called in a forked child process."""
-
 
 class Outbox:
     """Sends messages to peers."""
@@ -66,9 +62,12 @@ class Outbox:
         self._state, self._network = state, network
         self.held: list[tuple[Peer, Message]] = []
         """The messages passed to `send_after_commit`, which wait for the next commit to disk."""
-        # Answers that did not fit into a send queue. The keys are the peers' addresses. Each value consists of the
-        # peer, the number of the connection, and the answers to send on it.
-        self._unsent: dict[str, tuple[Peer, int, deque[Message]]] = {}
+        # The answers that did not fit into a send queue: the peer, the number of the connection, and the message.
+        self._unsent: list[tuple[Peer, int, Message]] = []
+        # The requests that the leader has not answered yet. The keys are their ids, the last of which is `_asked`. Each
+        # value consists of the peer, the number of the connection, and the callback.
+        self._waiting: dict[int, tuple[Peer, int, Callable[[Any], None]]] = {}
+        self._asked = 0
 
     def send(self, peer: Peer, message: Message) -> bool:
         """Send a message immediately. It must not depend on state that is not on disk yet. Returns False if the
@@ -78,23 +77,14 @@ class Outbox:
     def answer(self, peer: Peer, connection: int, message: Message) -> None:
         """Send an answer on the connection on which the request arrived (rule 2). If the send queue is full, the answer
         is sent later, because the peer does not repeat its request."""
-        if peer.connections != connection or not peer.connected:
-            return
-        _, of, waiting = self._unsent.get(peer.address, (peer, connection, None))
-        if waiting is not None and of == connection:
-            waiting.append(message)
-            self.retry_answers()
-        elif not self.send(peer, message):
-            self._unsent[peer.address] = (peer, connection, deque([message]))
+        if peer.connections == connection and peer.connected and not self.send(peer, message):
+            self._unsent.append((peer, connection, message))
 
     def retry_answers(self) -> None:
         """Try again to send the answers that did not fit into a send queue."""
-        for address, (peer, connection, waiting) in list(self._unsent.items()):
-            current = peer.connections == connection and peer.connected
-            while current and waiting and self.send(peer, waiting[0]):
-                waiting.popleft()
-            if not current or not waiting:
-                del self._unsent[address]
+        unsent, self._unsent = self._unsent, []
+        for answer in unsent:
+            self.answer(*answer)
 
     def send_after_commit(self, peer: Peer, message: Message) -> None:
         """Send a message after the next commit to disk. If it is an acknowledgement, it is merged with an earlier one
@@ -131,6 +121,36 @@ class Outbox:
                 self.answer(peer, peer.connections, message)
             else:
                 self.send(peer, message)  # no retry: if it is lost, a later message replaces it
+
+    # -- requests to the leader -------------------------------------------------------------------------------------
+
+    def ask_leader(self, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object) -> bool:
+        """Send the leader a request of this kind, with these fields after its id. `answer` is called later with the
+        reply, or with None if the request is lost. Returns False if the request can't be sent."""
+        leader = self._state.leading_peer
+        self._asked += 1
+        if leader is None or not self.send(leader, kind(self._state.term, self._asked, *fields)):
+            return False
+        self._waiting[self._asked] = (leader, leader.connections, answer)
+        return True
+
+    def on_reply(self, peer: Peer, message: LeaderReply) -> None:
+        """Pass the leader's reply to the caller that waits for it."""
+        asked = self._waiting.get(message.request_id)
+        if asked is not None and asked[0] is peer:
+            del self._waiting[message.request_id]
+            asked[2](message)
+
+    def take_lost(self) -> None:
+        """Tell the callers whose requests will never be answered, because their receiver no longer leads or the
+        connection was lost."""
+        if not self._waiting:
+            return
+        leader = self._state.leading_peer
+        for number, (peer, connection, answer) in list(self._waiting.items()):
+            if peer is not leader or connection != peer.connections or not peer.connected:
+                del self._waiting[number]
+                answer(None)
 
 
 # -- replicated log ---------------------------------------------------------------------------------------------------
@@ -197,51 +217,3 @@ class ReplicatedLog:
             peer = state.peers[address] = Peer(address)
             peer.reset(state.log.last_index + 1, state.clock())
             self._network.addNode(peer.node)
-
-
-# -- leader calls -----------------------------------------------------------------------------------------------------
-#
-# Requests to the leader. A request fails if its connection is lost or the node that received it no longer leads.
-
-
-Answer = TypeVar("Answer")
-
-
-class LeaderCalls(Generic[Answer]):
-    """The pending requests of one kind, with the callbacks for their answers."""
-
-    def __init__(self, state: RaftState, outbox: Outbox) -> None:
-        self._state, self._outbox = state, outbox
-        self._number = 0
-        self._waiting: dict[int, tuple[Peer, int, Answer]] = {}  # by request id: (peer, connection number, callback)
-
-    def ask(self, question: Callable[[int], Message], answer: Answer) -> bool:
-        """Send a request to the leader. `question` creates the message for a given request id. Returns False if the
-        request can't be sent."""
-        leader = self._state.leading_peer
-        self._number += 1
-        if leader is None or not self._outbox.send(leader, question(self._number)):
-            return False
-        self._waiting[self._number] = (leader, leader.connections, answer)
-        return True
-
-    def answered(self, peer: Peer, number: int) -> Answer | None:
-        """Return the callback for a peer's answer, or None if no such request to this peer is pending."""
-        asked = self._waiting.get(number)
-        if asked is None or asked[0] is not peer:
-            return None
-        del self._waiting[number]
-        return asked[2]
-
-    def take_lost(self) -> list[Answer]:
-        """Remove the requests that will never be answered, and return their callbacks. These are the requests whose
-        receiver no longer leads, or whose connection was lost."""
-        if not self._waiting:
-            return []
-        leader = self._state.leading_peer
-        lost = [
-            number
-            for number, (peer, connection, _) in self._waiting.items()
-            if peer is not leader or connection != peer.connections or not peer.connected
-        ]
-        return [self._waiting.pop(number)[2] for number in lost]

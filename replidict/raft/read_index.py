@@ -13,7 +13,10 @@ Rules:
    leader and this follower are a majority, so no round is needed.
 4. If the leader's term or role changes, waiting reads get no index. Their callers ask again until they time out.
 5. With a lease (6.4.1), no new round is needed while the last one is recent: voters that answered it ignore candidates
-   for an election timeout, so no other leader can have been elected.
+   for an election timeout, so no other leader can have been elected. The option may differ while it is being changed,
+   so the shortest timeout of all voters that have ever been connected counts. Voters of release 0.2.0 don't report
+   theirs, so the leader has no lease as long as there are any. A voter that restarts with a shorter timeout keeps only
+   to the new one, even if the leader has not heard of it yet.
 6. From each `AppendEntries`, a follower can work out how recent its copy is, by the follower's own clock.
 """
 
@@ -30,7 +33,7 @@ from replidict.protocol.peer_messages import (
     ReadIndexRequest,
 )
 from replidict.raft.elections import Elections
-from replidict.raft.outbox import LeaderCalls, Outbox
+from replidict.raft.outbox import Outbox
 from replidict.raft.replication import Replication
 from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
 
@@ -56,7 +59,6 @@ class ReadIndex:
         self.unconfirmed: list[tuple[int, int, Answer]] = []
         """The reads that wait until a majority has answered their round. Each item consists of the number of the round,
         the read index and the callback."""
-        self._calls: LeaderCalls[Answer] = LeaderCalls(state, outbox)
         self._lease_ended_in = 0  # the last term in which this node told a follower to start an election
         self.lease_until = float("-inf")
         """Until this time on this node's clock, no other leader can be elected, so reads on this leader need no
@@ -69,10 +71,9 @@ class ReadIndex:
 
     def ask(self, answer: Answer) -> None:
         """Call `answer`, now or later, with the index that a linearizable read must wait for."""
-        term = self._state.term
         if self._state.is_leader:
             self.new.append(answer)
-        elif not self._calls.ask(lambda number: ReadIndexRequest(term, number), answer):
+        elif not self._outbox.ask_leader(ReadIndexRequest, lambda reply: answer(reply and reply.index)):
             answer(None)
 
     def tick(self) -> None:
@@ -82,8 +83,6 @@ class ReadIndex:
             waiting, self.unconfirmed, self.due = self.unconfirmed, [], float("inf")
             for _, _, answer in waiting:
                 answer(None)
-        for answer in self._calls.take_lost():
-            answer(None)
         self.note_time()
         if self.unconfirmed:
             self._rounds.count()  # the configuration may have fewer voters now
@@ -96,18 +95,15 @@ class ReadIndex:
 
     def _begin_round(self, answers: list[Answer]) -> None:
         state = self._state
-        if not state.is_leader or not state.committed_in_term:
-            for answer in answers:  # rule 1; the caller tries again soon
-                answer(None)
+        may_answer = state.is_leader and state.committed_in_term  # rule 1
+        index = max(state.commit_index, state.expire_due()) if may_answer else None
+        if index is None or state.clock() < self.lease_until:
+            for answer in answers:
+                answer(index)
             return
         if state.term != self._term:
             self._term = state.term
             self._rounds.reset()
-        index = max(state.commit_index, state.expire_due())
-        if state.clock() < self.lease_until:
-            for answer in answers:
-                answer(index)
-            return
         number = self._rounds.begin(state.clock())
         self.unconfirmed += [(number, index, answer) for answer in answers]
         self._send_round()
@@ -147,8 +143,6 @@ class ReadIndex:
         self._elections.see_term(message.term)
         if not state.is_leader or message.term != state.term or state.term != self._term:
             return
-        if message.round > self._rounds.number:
-            return  # no such round has begun
         peer.heard_at = state.clock()
         self._rounds.answer(peer, message.round)
         self._answer_confirmed()
@@ -165,19 +159,16 @@ class ReadIndex:
     def on_read_index_request(self, peer: Peer, message: ReadIndexRequest) -> None:
         """Leader: answer a follower that asks for a read index."""
         state = self._state
-        term, number = state.term, message.request_id
-        if not state.is_leader:
-            self._outbox.answer(peer, peer.connections, ReadIndexReply(term, number, None))
-            return
-
-        connection = peer.connections
+        term, connection = state.term, peer.connections
 
         def reply(index: int | None) -> None:
-            self._outbox.answer(peer, connection, ReadIndexReply(term, number, index))
+            self._outbox.answer(peer, connection, ReadIndexReply(term, message.request_id, index))
             if index is not None:
                 peer.wants_commit = max(peer.wants_commit, index)
 
-        if (
+        if not state.is_leader:
+            reply(None)
+        elif (
             message.term == term
             and state.committed_in_term
             and state.members.is_majority((state.address, peer.address))
@@ -185,12 +176,6 @@ class ReadIndex:
             reply(max(state.commit_index, state.expire_due()))  # rule 3
         else:
             self.new.append(reply)
-
-    def on_read_index_reply(self, peer: Peer, message: ReadIndexReply) -> None:
-        """Follower: pass the leader's answer to the read that waits for it."""
-        answer = self._calls.answered(peer, message.request_id)
-        if answer is not None:
-            answer(message.index)
 
     # -- leases and bounded staleness --------------------------------------------------------------------------------
 
@@ -228,4 +213,7 @@ class ReadIndex:
             if fresh > self._latest[1]:
                 self._latest = (state.commit_index, fresh)  # remains true after this node has stopped leading
             if state.options.lease_reads and self._lease_ended_in != state.term:
-                self.lease_until = self.fresh_as_of + state.options.election_timeout * (1 - CLOCK_DRIFT)
+                voters = state.members.voters
+                peers = [peer for peer in state.peers.values() if peer.address in voters and peer.connections]
+                shortest = min([peer.election_timeout for peer in peers], default=0.0)
+                self.lease_until = fresh + shortest * (1 - CLOCK_DRIFT)

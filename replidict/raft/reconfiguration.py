@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
 
 import msgspec
 
@@ -17,7 +16,6 @@ from replidict.protocol.peer_messages import (
     Change,
     ChangeReply,
     ChangeRequest,
-    DigestAt,
     MembersReply,
     MembersRequest,
     RemoveMember,
@@ -26,7 +24,7 @@ from replidict.protocol.peer_messages import (
     Verdict,
 )
 from replidict.raft.digest_comparison import DigestComparison
-from replidict.raft.outbox import LeaderCalls, Outbox, ReplicatedLog
+from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.replication import Replication
 from replidict.raft.state import MemberSet, Peer, RaftState
@@ -53,21 +51,18 @@ class LeadershipTransfer:
         self.target: str | None = None
         """The voter that is to become the leader, or None if no transfer is in progress."""
         self._deadline = 0.0
-        self._asked = False
         self._held: list[bytes] = []
 
     def begin(self, target: str | None = None) -> bool:
         """Start a transfer to `target`. If `target` is None, choose the connected voter with the highest match index.
         Returns False if this node does not lead, or if no suitable voter is connected."""
         state = self._state
-        able = [p for p in state.peers.values() if p.connected and p.address in state.members.voters]
-        if target is not None:
-            able = [p for p in able if p.address == target]
+        wanted = state.members.voters if target is None else state.members.voters & {target}
+        able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
         if not state.is_leader or not able:
             return False
         self.target = max(able, key=lambda peer: (peer.match_index, peer.address)).address
         self._deadline = state.clock() + state.options.election_timeout
-        self._asked = False
         return True
 
     def hold(self, command: bytes) -> None:
@@ -87,9 +82,9 @@ class LeadershipTransfer:
             if state.is_leader:
                 for command in held:
                     self._log.append(command)
-        elif not self._asked and peer.match_index == state.log.last_index:
+        elif peer.match_index == state.log.last_index:
             self._read_index.end_lease()  # must be done before the target can start its election
-            self._asked = self._outbox.send(peer, TimeoutNow(state.term))
+            self._outbox.send(peer, TimeoutNow(state.term))  # once it has started, the target ignores further ones
 
 
 # -- reconfiguration --------------------------------------------------------------------------------------------------
@@ -118,22 +113,6 @@ MAX_PROMOTION_LAG = 256
 Answer = Callable[[Verdict, str], None]
 
 
-class MemberProgress(NamedTuple):
-    """What the leader knows about one member."""
-
-    match_index: int
-    """The last index known to be on the member's disk."""
-    last_contact: float
-    """How many seconds ago the member last answered."""
-    digest: DigestAt | None
-    """The last digest that the member reported, if any."""
-
-
-Progress = dict[str, MemberProgress]
-"""The progress of all members, by address."""
-ProgressAnswer = Callable[[Progress | None], None]
-
-
 class Reconfiguration:
     """Handles requests to add or remove a member or to transfer leadership."""
 
@@ -148,8 +127,6 @@ class Reconfiguration:
     ) -> None:
         self._state, self._outbox, self._log = state, outbox, log
         self._replication, self._transfer, self._digest_comparison = replication, transfer, digest_comparison
-        self._calls: LeaderCalls[Answer] = LeaderCalls(state, outbox)
-        self._progress_calls: LeaderCalls[ProgressAnswer] = LeaderCalls(state, outbox)
         # The requests whose configuration is not committed yet. Each is a tuple: the index and the term of the
         # configuration's log entry, and the callback.
         self._waiting: list[tuple[int, int, Answer]] = []
@@ -161,46 +138,22 @@ class Reconfiguration:
 
     def ask(self, change: Change, answer: Answer) -> None:
         """Ask the leader for a change. `answer` is called once, either during this call or later."""
-        term = self._state.term
+
+        def on_reply(reply: ChangeReply | None) -> None:
+            answer(*(("lost", "the leader was lost") if reply is None else (reply.verdict, reply.why)))
+
         if self._state.is_leader:
             self._make(change, answer)
-        elif not self._calls.ask(lambda number: ChangeRequest(term, number, change), answer):
+        elif not self._outbox.ask_leader(ChangeRequest, on_reply, change):
             answer("later", "no leader could be reached")
 
-    def ask_progress(self, answer: ProgressAnswer) -> None:
+    def ask_progress(self, answer: Callable[[MembersReply | None], None]) -> None:
         """Ask the leader for the progress of all members. `answer` is called once, either during this call or later. It
         gets None if no leader answers."""
-        term = self._state.term
         if self._state.is_leader:
-            answer(self._progress())
-        elif not self._progress_calls.ask(lambda number: MembersRequest(term, number), answer):
+            answer(self._progress(0))
+        elif not self._outbox.ask_leader(MembersRequest, answer):
             answer(None)
-
-    def _progress(self) -> Progress:
-        state, now = self._state, self._state.clock()
-        progress = {
-            peer.address: MemberProgress(peer.match_index, max(0.0, now - peer.heard_at), peer.digest)
-            for peer in state.peers.values()
-        }
-        progress[state.address] = MemberProgress(state.log.durable_index, 0.0, self._digest_comparison.latest)
-        return progress
-
-    def on_change_reply(self, peer: Peer, message: ChangeReply) -> None:
-        """Pass the leader's answer to the caller that requested the change."""
-        answer = self._calls.answered(peer, message.request_id)
-        if answer is not None:
-            answer(message.verdict, message.why)
-
-    def on_members_reply(self, peer: Peer, message: MembersReply) -> None:
-        """Pass the leader's report on the progress of all members to the caller that requested it."""
-        answer = self._progress_calls.answered(peer, message.request_id)
-        if answer is not None:
-            known = message.progress
-            answer(
-                None
-                if known is None
-                else {who: MemberProgress(*each, message.digests.get(who)) for who, each in known.items()}
-            )
 
     # -- the leader ---------------------------------------------------------------------------------------------------
 
@@ -219,11 +172,19 @@ class Reconfiguration:
 
     def on_members_request(self, peer: Peer, message: MembersRequest) -> None:
         """Leader: send the progress of all members to a member that requests it."""
-        state = self._state
-        known = self._progress() if state.is_leader else None
-        progress = None if known is None else {who: each[:2] for who, each in known.items()}
-        digests = {who: each.digest for who, each in (known or {}).items() if each.digest is not None}
-        self._outbox.answer(peer, peer.connections, MembersReply(state.term, message.request_id, progress, digests))
+        self._outbox.answer(peer, peer.connections, self._progress(message.request_id))
+
+    def _progress(self, request_id: int) -> MembersReply:
+        state, now, digest = self._state, self._state.clock(), self._digest_comparison.latest
+        if not state.is_leader:
+            return MembersReply(state.term, request_id, None)
+        peers = state.peers.values()
+        progress = {peer.address: (peer.match_index, max(0.0, now - peer.heard_at)) for peer in peers}
+        digests = {peer.address: peer.digest for peer in peers if peer.digest is not None}
+        progress[state.address] = (state.log.durable_index, 0.0)
+        if digest is not None:
+            digests[state.address] = digest
+        return MembersReply(state.term, request_id, progress, digests)
 
     def _make(self, change: Change, answer: Answer) -> None:
         state = self._state
@@ -320,18 +281,20 @@ class Reconfiguration:
     def _missing(self, voters: frozenset[str]) -> list[str]:
         """Return an empty list if a majority of `voters` can be reached (rule 4). Otherwise, return the voters that
         can't be reached."""
-        state = self._state
-        rounds = self._replication.rounds
+        near = self._near()
+        return [] if replace(self._state.members, voters=voters).is_majority(near) else sorted(voters - near)
+
+    def _near(self) -> set[str]:
+        """Return the members that can be reached: the leader, and those that have answered it recently."""
+        state, rounds = self._state, self._replication.rounds
         since = state.clock() - state.options.election_timeout
-        near = {
+        return {state.address} | {
             peer.address
             for peer in state.peers.values()
             if peer.connected
             and peer.heard_at > since
             and rounds.answered.get(peer, 0)  # needed because `heard_at` is also set when this node becomes leader
         }
-        near.add(state.address)
-        return [] if replace(state.members, voters=voters).is_majority(near) else sorted(voters - near)
 
     def _hand_over(self, change: TransferTo, answer: Answer) -> None:
         state, address = self._state, change.address
@@ -349,28 +312,17 @@ class Reconfiguration:
     # -- periodic work ------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Promote learners that have caught up, and tell callers if the leader that they asked can no longer answer."""
-        for answer in self._calls.take_lost():
-            answer("lost", "the leader was lost")
-        for answer_progress in self._progress_calls.take_lost():
-            answer_progress(None)
+        """Promote learners that have caught up."""
         if self._state.is_leader and self._state.members.promotable:
             self._promote()
 
     def _promote(self) -> None:
         state, members = self._state, self._state.members
-        since = state.clock() - state.options.election_timeout
-        for address in sorted(members.promotable):
-            peer = state.peers.get(address)
-            if peer is None or not peer.connected or peer.heard_at <= since or peer.snapshot_sending is not None:
-                continue
-            voters = members.voters | {address}
-            if (
-                peer.match_index + MAX_PROMOTION_LAG >= state.commit_index
-                and peer.match_index
-                and not self._missing(voters)
-            ):
-                if self._not_now() is None:
+        for address in sorted(members.promotable & self._near()):
+            peer, voters = state.peers[address], members.voters | {address}
+            caught_up = peer.match_index and peer.match_index + MAX_PROMOTION_LAG >= state.commit_index
+            if caught_up and peer.snapshot_sending is None:
+                if not self._missing(voters) and self._not_now() is None:
                     logger.info("%s: %s has caught up, and becomes a voter", state.address, address)
                     self._append(replace(members, voters=voters, learners=members.learners - {address}))
                 return

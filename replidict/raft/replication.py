@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from replidict.errors import StorageError
-from replidict.logging_thread import Logger, LogThrottle
+from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Entry, Propose, ProposeRefused
 from replidict.raft.digest_comparison import DigestComparison
@@ -40,8 +40,6 @@ COMMIT_DELAY = 0.005
 WINDOW_BYTES = 8 * 1024 * 1024
 """The leader stops sending entries to a follower while at least this many bytes are in flight to that follower."""
 
-_NOTHING_SAID = (float("-inf"), 0.0, 0)
-
 
 class Replication:
     """The leader's part: sends entries to the followers and commits them."""
@@ -59,19 +57,15 @@ class Replication:
         self.rounds = QuorumRounds(state)
         """Every `AppendEntries` belongs to a round, so the replies also confirm that this node still leads."""
         self.entries_resent = 0
-        # `send` computes these values once for all followers: the time on this node's clock, the age of the last
-        # confirmed round, and the cluster's time.
-        self._said: tuple[float, float, int] = _NOTHING_SAID
         self._disk_full = False  # whether the cluster had no room for more values when the last round began
         # Caches the entries that the current call to `send` has read from the log. Each key is the index of the first
         # entry in a message. The value contains the term of the preceding log entry, the entries in the message, and
         # their total size in bytes.
         self._read: dict[int, tuple[int, list[Entry], int]] = {}
-        self.commit_due = float("inf")
-        """When the next `CommitTo` is due, on this node's clock."""
+        self.reset()
 
-    def start_leading(self) -> None:
-        """Reset the progress of all followers, because this node has become leader (figure 2, leaders)."""
+    def reset(self) -> None:
+        """Reset the progress of all followers, because this node's role has changed (figure 2, leaders)."""
         state = self._state
         now = state.clock()
         for peer in state.peers.values():
@@ -79,13 +73,11 @@ class Replication:
             peer.disk_full = state.refuses_values  # assume this until the peer reports its own state
         self.rounds.reset()
         self._digest_comparison.reset()
-        self._said = _NOTHING_SAID
-
-    def stop_leading(self) -> None:
-        """Forget all answers and digests, because this node has stepped down."""
+        # `send` computes these values once for all followers: the time on this node's clock, the age of the last
+        # confirmed round, and the cluster's time.
+        self._said = float("-inf"), 0.0, 0
         self.commit_due = float("inf")
-        self.rounds.reset()
-        self._digest_comparison.reset()
+        """When the next `CommitTo` is due, on this node's clock."""
 
     def next_heartbeat(self) -> float:
         """Return the time, on this node's clock, at which the next heartbeat is due if nothing else is sent."""
@@ -97,8 +89,6 @@ class Replication:
     def send(self) -> None:
         """Leader: send each follower the entries that it lacks, or a heartbeat."""
         state = self._state
-        if state.role is not LEADER:
-            return
         now, last_index = state.clock(), state.log.last_index
         due = now - state.options.heartbeat
         for peer in state.peers.values():
@@ -116,8 +106,6 @@ class Replication:
         """
         state = self._state
         self.commit_due = float("inf")
-        if state.role is not LEADER:
-            return
         now, committed = state.clock(), state.commit_index
         for peer in state.peers.values():
             index = committed if committed < peer.next_index else peer.next_index - 1
@@ -135,7 +123,7 @@ class Replication:
     def _send_entries(self, peer: Peer, now: float) -> bool:
         state = self._state
         log = state.log
-        sent = False
+        before = peer.next_index
         while peer.next_index <= log.last_index and peer.in_flight_bytes < WINDOW_BYTES:
             if peer.snapshot_sending is not None or (peer.probing and peer.in_flight):
                 break
@@ -159,8 +147,7 @@ class Replication:
                 self.entries_resent += min(peer.highest_sent, last) - first + 1
             peer.highest_sent = max(peer.highest_sent, last)
             peer.next_index = last + 1
-            sent = True
-        return sent
+        return peer.next_index != before
 
     def _send_heartbeat(self, peer: Peer, now: float) -> None:
         state = self._state
@@ -235,17 +222,14 @@ class Replication:
                     *(state.address, peer.address, peer.match_index),
                 )
                 peer.match_index = 0
-            # The peer lacks earlier entries: resend from further back, one message at a time.
-            peer.probing = True
-            peer.in_flight.clear()
-            peer.in_flight_bytes = 0
-            peer.next_index = max(peer.match_index + 1, min(peer.next_index, message.match_index + 1))
+            # The peer lacks earlier entries: resend from further back.
+            peer.probe(max(peer.match_index + 1, min(peer.next_index, message.match_index + 1)))
 
     def advance_commit_index(self) -> None:
         """Leader: commit the entries that a majority has on disk (figure 2, leaders, last rule)."""
         state = self._state
         log = state.log
-        if state.role is not LEADER or state.commit_index == log.last_index:
+        if state.commit_index == log.last_index:
             return
         stored = [
             log.durable_index if address == state.address else state.peers[address].match_index
@@ -297,7 +281,7 @@ class Follower:
         state.refuses_values = message.disk_full
         full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
-            self._digest_comparison.hear_leader(message.digest, message.agreed)
+            self._digest_comparison.hear_leader(peer.address, message.digest, message.agreed)
         digest, self._digest_comparison.answer = self._digest_comparison.answer, None
         match_index = self._match(message)
         if match_index is None:
@@ -364,9 +348,10 @@ class Follower:
 # 1. Only a leader appends commands. Any other node refuses forwarded commands and says who leads.
 # 2. A command may be lost if the leader crashes, the connection breaks or the receiver refuses the command. Each of
 #    these changes what `route` returns, and `Proposals` then resends the unanswered commands.
-# 3. A command that doesn't fit into a message must not get into the log: the leader could never send it, nor any entry
-#    after it. It may come from a program or a node with larger `Options`. A batch without operations takes its place,
-#    so that its sender learns that nothing was written.
+# 3. A command that is larger than the leader's `Options` allow, because it comes from a program or a node with larger
+#    ones, does not get into the log. A batch without operations takes its place, so that its sender learns that nothing
+#    was written. The members accept each other's entries whatever their own `Options` are. Only members of release
+#    0.2.0 don't, and stop acknowledging entries that are too large for theirs: upgrade them before you raise a limit.
 
 
 BESIDE_COMMAND = 512 * 1024
@@ -377,16 +362,10 @@ class Forwarding:
     """Forwards commands to the leader."""
 
     def __init__(
-        self,
-        state: RaftState,
-        outbox: Outbox,
-        elections: Elections,
-        log_throttle: LogThrottle,
-        propose: Callable[[bytes], None],
+        self, state: RaftState, outbox: Outbox, elections: Elections, propose: Callable[[bytes], None]
     ) -> None:
         """`propose` appends a command to the log. It is called only while this node leads."""
-        self._state, self._outbox, self._elections = state, outbox, elections
-        self._log_throttle, self._propose = log_throttle, propose
+        self._state, self._outbox, self._elections, self._propose = state, outbox, elections, propose
         self._refused = 0
         self._max_bytes = state.options.max_frame_bytes - BESIDE_COMMAND
         self.has_room = state.has_room
@@ -421,11 +400,12 @@ class Forwarding:
         return leader is not None and self._outbox.send(leader, Propose(state.term, command))
 
     def _without_operations(self, command: bytes) -> bytes:
-        """Return an empty batch in place of one that is too large (rule 3)."""
+        """Return an empty batch in place of one that is too large (rule 3), and a no-op in place of anything else."""
         batch = cmd.decode(command)
-        assert isinstance(batch, cmd.Batch), "only a batch can be this large"
         why = f"refused a write of {len(command)} bytes: it is larger than this node's Options allow"
-        self._log_throttle.log("too large", self._state.clock(), why)
+        self._state.warn("too large", why)
+        if not isinstance(batch, cmd.Batch):
+            return cmd.NO_OP
         return cmd.encode(cmd.Batch(batch.session, batch.sequence, batch.acknowledged, []))
 
     def on_propose(self, peer: Peer, message: Propose) -> None:
@@ -433,7 +413,7 @@ class Forwarding:
         state = self._state
         if not cmd.may_be_proposed(message.command):
             why = f"ignored a proposal of {peer.address} that is neither a write nor a session of this release"
-            self._log_throttle.log(f"proposals of {peer.address}", state.clock(), why)
+            state.warn(f"proposals of {peer.address}", why)
         elif state.is_leader:
             fits = len(message.command) <= self._max_bytes
             self._propose(message.command if fits else self._without_operations(message.command))

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
+from pathlib import Path
 from typing import Self
 
 from pysyncobj.node import Node
 
+from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
@@ -39,6 +42,7 @@ class Peer:
         self.node = Node(address)
         self.node_id: str | None = None  # the id of the node that was last accepted at this address
         self.release: Release | None = None  # the release that the node at this address last reported
+        self.election_timeout = 0.0  # that of the peer, as it last reported; 0 if it didn't
         self.connected = False
         # How many connections there have been so far. Each time this increases, messages may have been lost.
         self.connections = 0
@@ -60,17 +64,16 @@ class Peer:
         self.digest: DigestAt | None = None  # the last digest that the peer reported
         self.snapshot_sending: str | None = None
         self.snapshot_offset = self.snapshot_acked = 0
-        # After the peer has installed a snapshot, the entries that it still lacks are kept in the log until the commit
-        # index passes this index.
-        self.log_kept_to = 0
         self.reconnected()
 
     def reconnected(self) -> None:
         """Arrange to resend everything after the last acknowledged entry: messages in flight may have been lost."""
-        self.probing = True
         self.stamp = 0.0  # the peer may have restarted, and its clock with it
-        if self.match_index:
-            self.next_index = self.match_index + 1
+        self.probe(self.match_index + 1 if self.match_index else self.next_index)
+
+    def probe(self, next_index: int) -> None:
+        """Continue with the entry at `next_index`, and send only one message until the peer has acknowledged it."""
+        self.next_index, self.probing = next_index, True
         self.in_flight: deque[tuple[int, int]] = deque()  # (index of the last entry, size) of each unanswered message
         self.in_flight_bytes = 0
 
@@ -148,17 +151,12 @@ class MemberSet:
 class Configurations:
     """The configurations in the log, oldest first; the last one is in force."""
 
-    def __init__(self, members: MemberSet) -> None:
-        self._known = [members]
-        self.current = members
+    def __init__(self, applied: MemberSet, entries: Iterable[Entry] = ()) -> None:
+        """Begin with the applied configuration, and those in the log entries after it."""
+        self._known = [applied]
+        self.current = applied
         """The configuration in force."""
-
-    @classmethod
-    def of_log(cls, applied: MemberSet, entries: Iterable[Entry]) -> Self:
-        """Restore the configurations of a node that is starting: the applied one, and those in the log after it."""
-        configurations = cls(applied)
-        configurations.note(entries)
-        return configurations
+        self.note(entries)
 
     @property
     def heard(self) -> frozenset[str]:
@@ -177,15 +175,14 @@ class Configurations:
 
     def note(self, entries: Iterable[Entry]) -> bool:
         """Add the configurations among new log entries. Returns whether there were any."""
-        found = False
+        before = len(self._known)
         for entry in entries:
             if cmd.is_configuration(entry.command) and entry.index > self.current.index:
                 configuration = cmd.decode_at(entry.index, entry.command)
                 if isinstance(configuration, Configuration):
                     self.current = MemberSet.of(entry.index, configuration)
                     self._known.append(self.current)
-                    found = True
-        return found
+        return len(self._known) != before
 
     def cut(self, index: int) -> bool:
         """Drop the configurations at `index` and above, whose entries were truncated. Returns whether there were
@@ -212,11 +209,10 @@ class Configurations:
 
         Returns the newly applied configuration, or None if the applied one has not changed.
         """
-        superseded = 0
-        while superseded + 1 < len(self._known) and self._known[superseded + 1].index <= index:
-            superseded += 1
-        del self._known[:superseded]
-        return self._known[0] if superseded else None
+        if len(self._known) == 1 or (applied := self.committed(index)) is self._known[0]:
+            return None
+        del self._known[: self._known.index(applied)]
+        return applied
 
 
 # -- state ------------------------------------------------------------------------------------------------------------
@@ -242,11 +238,14 @@ class RaftState:
     Invariants: `commit_index` and `term` never decrease. `last_applied <= commit_index <= log.last_index`.
     """
 
-    def __init__(self, store: Store, options: Options, clock: Callable[[], float], rng: random.Random) -> None:
-        """Initialize the state from this node's store."""
-        self.store, self.log = store, store.log
+    def __init__(
+        self, store: Store, options: Options, clock: Callable[[], float], rng: random.Random, directory: Path
+    ) -> None:
+        """Initialize the state from this node's store, which is in `directory`."""
+        self.store, self.log, self.directory = store, store.log, directory
         self.address = store.identity.address
         self.options, self.clock, self.rng = options, clock, rng
+        self.log_throttle = LogThrottle(self.address)
         # Written by `Elections`. `leader` is an address, or None if the leader is unknown.
         self.term, self.voted_for = store.term, store.voted_for
         self.role = Role.FOLLOWER
@@ -257,9 +256,8 @@ class RaftState:
         # Written by the engine.
         self.last_applied = store.applied.index
         # Written by `ReplicatedLog` and the engine.
-        self.configurations = Configurations.of_log(
-            MemberSet.of(store.members.index, store.members),
-            store.log.entries_from(store.applied.index + 1, 1 << 62),
+        self.configurations = Configurations(
+            MemberSet.of(store.members.index, store.members), store.log.entries_from(store.applied.index + 1, 1 << 62)
         )
         self.peers: dict[str, Peer] = {}
         self.refuses_values = False
@@ -274,6 +272,10 @@ class RaftState:
         self.expire_due: Callable[[], int] = lambda: 0
         self.attentive: Callable[[], bool] = lambda: False
         """Returns whether a watcher or another caller on this node is waiting for the next commit."""
+
+    def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
+        """Log a line, unless one about the same subject was logged within the last minute."""
+        self.log_throttle.log(about, self.clock(), text, level)
 
     @property
     def is_leader(self) -> bool:
@@ -292,12 +294,12 @@ class RaftState:
         """
         if self.role is not LEADER:
             return not self.refuses_values
+        full = set() if self.store.has_room(size) else {self.address}
+        for peer in self.peers.values():  # not a comprehension: Python would make another call for it
+            if peer.disk_full:
+                full.add(peer.address)
         voters = self.configurations.current.voters
-        full = int(not self.store.has_room(size) and self.address in voters)
-        for address, peer in self.peers.items():
-            if peer.disk_full and address in voters:
-                full += 1
-        return 2 * full < len(voters)
+        return 2 * len(voters & full) < len(voters)
 
     @property
     def members(self) -> MemberSet:

@@ -1,17 +1,31 @@
-"""The node's side of `share=True`: sends the log to attached processes, accepts their commands, and ends their
-leases."""
+"""The node's side of `share=True`: sends the log to the attached processes, and accepts their commands.
+
+Rules:
+
+1. The node's thread serves all processes, with non-blocking sockets. Only requests that may block run in other threads.
+2. Entries are read from the log only when the connection to a process has room for them, so a slow process uses no
+   memory here. If the log no longer has the next entry that a process needs, the process gets the whole state again.
+   From then on, the log keeps the entries after this state until the process has caught up. A suspended process might
+   never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
+3. When a process disconnects, its leases end at once. The node can't tell which leases the process was granted: a batch
+   of its commands may still be on its way to the leader, or the answer may not have arrived. So the node ends every
+   lease that the process has asked for, except those whose end the process has confirmed.
+4. Only processes of the same user may attach. Their messages are still checked, because every node must be able to
+   apply what is in the log.
+"""
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count, islice
-from logging import ERROR
+from itertools import count
 from operator import attrgetter
 from pathlib import Path
 from queue import SimpleQueue
@@ -19,110 +33,25 @@ from queue import SimpleQueue
 import msgspec
 from msgspec.structs import replace as replace_in
 from pysyncobj.poller import POLL_EVENT_TYPE
+from typing_extensions import override
 
 from replidict.errors import ClosedError, ReplidictError
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
-from replidict.machine.outcomes import Item
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
 from replidict.operating_system import user_id
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import TransferTo
+from replidict.server.request_handler import NO_THREAD, in_parts
+from replidict.status import Status
+from replidict.storage.large_values import stores_value
 from replidict.storage.log import LOG_RETAIN_BYTES
 from replidict.threads import Latch, Workers
 from replidict.transport import unix
 from replidict.transport.framing import WireError
 from replidict.version import LEVEL
-
-# -- attached leases --------------------------------------------------------------------------------------------------
-#
-# Ends the leases of an attached process that has disconnected.
-#
-# The node can't tell which leases the process was granted: a batch of its commands may still be on its way to the
-# leader, or the answer may not have arrived. So assume that the process holds every lease it has asked for, until it
-# confirms that the lease has ended.
-
-
-class ProcessLeases:
-    """The leases that one attached process may hold."""
-
-    def __init__(self) -> None:
-        self.held: set[int] = set()
-        self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
-
-    def note(self, batch: cmd.Batch) -> None:
-        """Add the leases that this batch opens or ends, and remove those whose end the process has confirmed."""
-        for operation in batch.operations:
-            if isinstance(operation, cmd.OpenLease):
-                self.held.add(operation.lease)
-            elif isinstance(operation, cmd.EndLeases):
-                self.held.update(operation.leases)
-                self._ending.setdefault(batch.sequence, set()).update(operation.leases)
-        for sequence in [each for each in self._ending if each <= batch.acknowledged]:
-            self.held -= self._ending.pop(sequence)
-
-
-class LeaseEnding:
-    """Ends the leases of disconnected processes, and counts the `EndLeases` commands that are not applied yet."""
-
-    def __init__(self, node: RaftNode) -> None:
-        self._node = node
-        self._under_way = 0
-
-    def end(self, leases: ProcessLeases) -> None:
-        """End all leases that a process may hold, including any whose `OpenLease` this node has not applied yet. Only
-        the node's thread may call this."""
-        if leases.held:
-            self._under_way += 1
-            self._node.leases.submit_until_applied(cmd.EndLeases(sorted(leases.held)), self._ended)
-
-    def _ended(self) -> None:
-        self._under_way -= 1
-
-    def wait(self, notice_gone: Callable[[], None], seconds: float) -> None:
-        """Wait at most `seconds` until the leases of all disconnected processes have ended.
-
-        `notice_gone` must call `end` for each process that has disconnected. Any thread except the node's may call
-        this.
-        """
-        done = Latch()
-
-        def look() -> None:
-            notice_gone()
-            if self._under_way:
-                # This empty command is applied after those that `end` has submitted, so `done` is set when all of them
-                # are applied.
-                self._node.leases.submit_until_applied(cmd.EndLeases([]), done.set)
-            else:
-                done.set()
-
-        try:
-            # Run `look` one step later than usual. Before that step, the node reads from all connections, so it notices
-            # which processes have disconnected.
-            self._node.call(lambda: self._node.call(look))
-        except ReplidictError:
-            return
-        done.wait(seconds)
-
-
-# -- attached processes -----------------------------------------------------------------------------------------------
-#
-# Serves the processes attached to this node: sends them the log, and accepts their commands.
-#
-# Rules:
-#
-# 1. The node's thread serves all processes, with non-blocking sockets. Only requests that may block run in other
-#    threads.
-# 2. Entries are read from the log only when the connection to a process has room for them, so a slow process uses no
-#    memory here. If the log no longer has the next entry that a process needs, the process gets the whole state again.
-#    From then on, the log keeps the entries after this state until the process has caught up. A suspended process might
-#    never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
-# 3. When a process disconnects, its leases end at once.
-# 4. Only processes of the same user may attach. Their messages are still checked, because every node must be able to
-#    apply what is in the log.
-
 
 logger = Logger(__name__)
 
@@ -133,19 +62,18 @@ LINES_MAX = 1000
 THREADS = 4
 ATTACHED = "attached processes"
 CHUNK_BYTES = 256 * 1024
-ROWS_AT_ONCE = 1000
 CATCH_UP = 4
 STANDING_EVERY = 1.0
-LOW_ROOM = 16
-"""If the disk has room for fewer of the largest values than this, processes are told at once when the room changes."""
 ACCEPT_PAUSE = 1.0
 """How long to stop accepting connections after the process has run out of file descriptors or memory, in seconds."""
 
 
-class NodeProcess:
-    """What `AttachedProcesses` shares with the main thread of a node process (see `node_process`)."""
+class NodeProcess(logging.Handler):
+    """What `AttachedProcesses` shares with the main thread of a node process (see `node_process`). It is also the
+    handler of that process's log records."""
 
     def __init__(self, settings: msg.NodeSettings) -> None:
+        super().__init__()
         self.settings = settings
         self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
         """Log lines of this process. They are sent to the program that has been attached longest, which logs them."""
@@ -156,6 +84,10 @@ class NodeProcess:
         self.users: Callable[[], list[int | None]] = list
         """Returns the ids of the connected processes."""
 
+    @override
+    def emit(self, record: logging.LogRecord) -> None:
+        self.lines.append(msg.Logged(record.name, record.levelno, self.format(record)))
+
 
 class _Process:
     """One connected process."""
@@ -165,52 +97,65 @@ class _Process:
         self.pid = pid
         self.accepted = False
         """Whether the process was told `Attached`."""
-        self.order = 0
-        """Processes that attached earlier have lower numbers."""
-        self.attached = False
-        """Whether the process has begun to use the dict. Before that, it is only connected."""
+        self.attached = 0
+        """0 until the process begins to use the dict: before that, it is only connected. Then, processes that attached
+        earlier have lower numbers."""
         self.takes_lines = False
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
         self.sent = 0
         """The index of the last entry sent to the process."""
-        self.rows: Iterator[tuple[object, Item]] | None = None
-        """The rows that still have to be sent, or None if the process is not being sent the whole state. `rows_left` is
-        how many there are."""
-        self.rows_left = 0
+        self.rows: Iterator[list[msg.Row]] | None = None
+        """The rows that still have to be sent, in parts, or None if the process is not being sent the whole state."""
         self.applied = 0
         """The index of the last entry that the process has applied, as it last reported."""
         self.state_at: int | None = None
         """The log index of the state that was last sent to the process, or None once the process has caught up with it.
         `state_bytes` is the size of the rows sent."""
         self.state_bytes = 0
-        self.leases = ProcessLeases()
+        self.status: bytes | None = None
+        """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
+        self.leases: set[int] = set()
+        """The leases that the process may hold (rule 3)."""
+        self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
         self.watchers = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
+
+    def note_leases(self, batch: cmd.Batch) -> None:
+        """Add the leases that this batch opens or ends, and remove those whose end the process has confirmed."""
+        for operation in batch.operations:
+            if isinstance(operation, cmd.OpenLease):
+                self.leases.add(operation.lease)
+            elif isinstance(operation, cmd.EndLeases):
+                self.leases.update(operation.leases)
+                self._ending.setdefault(batch.sequence, set()).update(operation.leases)
+        for sequence in [each for each in self._ending if each <= batch.acknowledged]:
+            self.leases -= self._ending.pop(sequence)
 
 
 class AttachedProcesses:
     """The processes attached to one node. Only the node's thread may call the methods, unless they say otherwise."""
 
     def __init__(
-        self,
-        node: RaftNode,
-        directory: Path,
-        cluster: ClusterAdmin,
-        backups: Backups,
-        node_process: NodeProcess | None = None,
+        self, node: RaftNode, directory: Path, cluster: ClusterAdmin, backups: Backups, node_process: NodeProcess | None
     ) -> None:
-        """Pass `node_process` if this process does nothing but run the node."""
+        """Accept connections from now on. `node_process` is None unless this process does nothing but run the
+        node. Raises `ReplidictError` if the socket can't be opened."""
+        try:
+            self._listener = unix.listen(directory)
+            self._named = (directory / unix.NAME).stat()
+        except OSError as error:
+            raise ReplidictError(
+                f"{directory / unix.NAME}: this node can't be shared with other processes: {error}"
+            ) from error
         self._node, self._directory, self._cluster, self._backups = node, directory, cluster, backups
         self._node_process = node_process
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
         self._processes: dict[int, _Process] = {}
         self._order = count(1)
-        self._listener: socket.socket | None = None
-        self._named: os.stat_result
         self._accept_again = float("inf")
         self._workers = Workers(f"replidict {node.engine.address} attached", THREADS)
         self._route: object = None
@@ -219,49 +164,30 @@ class AttachedProcesses:
         self._expired = 0
         self._tell_at = 0.0
         self._entries: tuple[int, int, bytes] = 0, 0, b""  # the last `Entries` message: first index, last index, body
-        self._lease_ending = LeaseEnding(node)
-
-    @property
-    def pids(self) -> tuple[int, ...]:
-        """The ids of the attached processes. Any thread may read this."""
-        attached = [each.pid for each in list(self._processes.values()) if each.attached]
-        return tuple(sorted({pid for pid in attached if pid is not None}))
-
-    @property
-    def watchers(self) -> int:
-        """How many watches the attached processes have open, according to their latest reports. Any thread may read
-        this."""
-        return sum(each.watchers for each in list(self._processes.values()))
-
-    def begin(self) -> None:
-        """Accept connections from now on. Raises `ReplidictError` if the socket can't be opened."""
-        try:
-            self._listener = unix.listen(self._directory)
-            self._named = (self._directory / unix.NAME).stat()
-        except OSError as error:
-            raise ReplidictError(
-                f"{self._directory / unix.NAME}: this node can't be shared with other processes: {error}"
-            ) from error
         self._watch()
-        self._node.after_step = self.step
+        node.after_step = self.step
+
+    def status(self) -> Status:
+        """Return the node's status, including the attached processes. Any thread may call this."""
+        status, processes = self._node.status(), list(self._processes.values())
+        pids = {each.pid for each in processes if each.attached and each.pid}
+        watchers = status.watchers + sum(each.watchers for each in processes)
+        return replace(status, sharing="host", attached=tuple(sorted(pids)), watchers=watchers)
 
     def _watch(self) -> None:
-        if self._listener is not None:
-            self._node.engine.poller.subscribe(
-                self._listener.fileno(), self._accept, POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
-            )
+        events = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR
+        self._node.engine.poller.subscribe(self._listener.fileno(), self._accept, events)
 
     def _accept(self, fd: int, mask: int) -> None:
-        if self._listener is None:
-            return
+        engine = self._node.engine
         try:
             sock = unix.accept(self._listener)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                 # Stop polling for a while. The connection stays in the backlog, so the poller would report it again at
                 # once.
-                self._node.engine.poller.unsubscribe(fd)
-                self._accept_again = self._node.engine.clock() + ACCEPT_PAUSE
+                engine.poller.unsubscribe(fd)
+                self._accept_again = engine.clock() + ACCEPT_PAUSE
             return
         try:
             sock.setblocking(False)
@@ -270,18 +196,12 @@ class AttachedProcesses:
             sock.close()
             return
         if uid != user_id() or len(self._processes) >= 2 * MOST:
-            self._node.engine.log_throttle.log(
-                "attaching",
-                self._node.engine.clock(),
-                f"refused process {pid} of user {uid}: "
-                + ("too many are connected" if uid == user_id() else "only this node's own user may attach"),
-            )
+            why = "too many are connected" if uid == user_id() else "only this node's own user may attach"
+            self._node.engine.state.warn("attaching", f"refused process {pid} of user {uid}: {why}")
             sock.close()
             return
         process = _Process(pid)
-        process.connection = unix.UnixConnection(
-            sock, self._node.engine.poller, partial(self._hear, process), self._stir
-        )
+        process.connection = unix.UnixConnection(sock, engine.poller, partial(self._hear, process), self._stir)
         self._processes[sock.fileno()] = process
 
     def _stir(self) -> None:
@@ -312,17 +232,15 @@ class AttachedProcesses:
                 process.leaves = message
                 process.connection.end("it has closed its dict")
             case msg.AskIndex(number):
-                self._node.engine.read_index.ask(partial(self._answer_index, process, number))
+                self._node.engine.read_index.ask(lambda index: self._say(process, msg.Said(number, index)))
             case msg.ChangeMembers() | msg.GetMembers() | msg.MakeBackup():
                 work = partial(self._serve, process, message)
                 if not self._workers.put((id(process), message.number), work):
-                    why = "this node can't start another thread: try again"
-                    self._say(process, msg.Said(message.number, error="ReplidictError", text=why))
+                    self._say(process, msg.Said(message.number, error="ReplidictError", text=NO_THREAD))
         self._stir()
 
     def _say(self, process: _Process, message: msg.FromHost) -> None:
-        if not process.connection.dead:
-            process.connection.send(msg.encode(message))
+        process.connection.send(msg.encode(message))
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
@@ -337,6 +255,11 @@ class AttachedProcesses:
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
                 f"{message.release}, and the two do not understand each other: restart both with the same"
             )
+        elif message.in_use is None and node.machine.level > 2:
+            why = (
+                f"this program has release {message.release} of replidict, and all members of the cluster have a later "
+                "one, whose log it can't read: upgrade it, too"
+            )
         elif message.node_id and (message.cluster_id, message.node_id) != (identity.cluster_id, identity.node_id):
             why = (
                 f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
@@ -349,10 +272,9 @@ class AttachedProcesses:
             self._say(process, msg.Attached(identity.cluster_id, identity.node_id, identity.address, settings, alone))
             if message.in_use is False:
                 return
-            process.leases.held.update(message.leases)
+            process.leases.update(message.leases)
             process.sent = message.applied if message.node_id else -1
-            process.attached, process.leaves, process.takes_lines = True, None, message.in_use is not None
-            process.order = next(self._order)
+            process.attached, process.leaves, process.takes_lines = next(self._order), None, message.in_use is not None
             self._told = None
             logger.info("%s: process %s attached", node.engine.address, process.pid)
             return
@@ -362,23 +284,35 @@ class AttachedProcesses:
         """Check a command (rule 4), and send it to the leader."""
         try:
             decoded = cmd.decode(command)
-        except (cmd.UnknownCommand, RecursionError) as error:
+        except (ValueError, RecursionError) as error:
             raise WireError("protocol", f"no command of this release: {error}") from error
         if not isinstance(decoded, cmd.Batch | cmd.OpenSession):
             raise WireError("protocol", "a command that only a leader may say")
         if isinstance(decoded, cmd.Batch):
-            process.leases.note(decoded)
+            process.note_leases(decoded)
         process.commands.append(command)
         self._pass_on(process)
         self._node.engine.needs_replication = True  # a full step is not needed
 
     def _pass_on(self, process: _Process) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
-        while process.commands and self._node.engine.forwarding.send(process.commands[0]):
+        while process.commands and self._node.engine.forwarding.send(self._fitting(process, process.commands[0])):
             process.commands.popleft()
 
-    def _answer_index(self, process: _Process, number: int, index: int | None) -> None:
-        self._say(process, msg.Said(number, index))
+    def _fitting(self, process: _Process, command: bytes) -> bytes:
+        """Return a command, or if its values don't fit on the disk, the same batch without the operations that store
+        values. Each process checks this, too, but doesn't know what the others are writing. A node with peers doesn't
+        decide this alone."""
+        forwarding = self._node.engine.forwarding
+        if forwarding.alone and not forwarding.has_room(len(command)):
+            batch = cmd.decode(command)
+            if isinstance(batch, cmd.Batch):
+                others = [each for each in batch.operations if not stores_value(each)]
+                if len(others) < len(batch.operations):
+                    self._told = None  # the processes learn how much room there is before they apply this batch
+                    # A process of release 0.2.0 expects the results of all operations, or none.
+                    return cmd.encode(replace_in(batch, operations=others if process.takes_lines else []))
+        return command
 
     # -- messages to processes ----------------------------------------------------------------------------------------
 
@@ -391,11 +325,14 @@ class AttachedProcesses:
         if not self._processes:
             return
         self._notice_gone()
-        self._send_status(now)
+        self._look_at_status(now)
         self._pass_lines()
         for process in self._processes.values():
             if process.attached:
                 self._pass_on(process)
+                if process.status is not None and not process.connection.full:
+                    process.connection.send(process.status)
+                    process.status = None
                 if self._node.copied:
                     self._send_log(process)
         self._keep_log()
@@ -414,38 +351,35 @@ class AttachedProcesses:
             store.wanted_after.pop(ATTACHED, None)
 
     def _notice_gone(self) -> None:
-        gone = [fd for fd, process in self._processes.items() if process.connection.dead]
-        for process in [self._processes.pop(fd) for fd in gone]:
-            self._gone(process)
-
-    def _gone(self, process: _Process) -> None:
-        """End the leases of a disconnected process (rule 3), and close its connection.
+        """End the leases of disconnected processes (rule 3), and close their connections.
 
         A node process does not close its last connection, but passes it to the main thread, which keeps it open until
         the node process exits. The program at the other end waits until the connection is closed, because only then is
         the directory unlocked. The main thread also takes over the connection of a `replidict serve` that wants to run
         the node (`GiveWay`).
         """
-        self._told = None
-        if process.attached:
-            logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, process.connection.why)
-            self._lease_ending.end(process.leases)
-        if self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
-            self._node_process.gone.put((process.leaves, process.connection.detach()))
-        else:
-            process.connection.close()
+        gone = [fd for fd, process in self._processes.items() if process.connection.dead]
+        for process in [self._processes.pop(fd) for fd in gone]:
+            self._told = None
+            if process.attached:
+                why = process.connection.why
+                logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
+                if process.leases:
+                    self._node.leases.submit_until_applied(cmd.EndLeases(sorted(process.leases)))
+            if self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
+                self._node_process.gone.put((process.leaves, process.connection.detach()))
+            else:
+                process.connection.close()
 
     def _pass_lines(self) -> None:
-        if self._node_process is None or not self._node_process.lines:
-            return
+        lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
         for process in self._processes.values():
-            if process.takes_lines and not process.connection.full:
-                while self._node_process.lines and not process.connection.dead:
-                    process.connection.send(msg.encode(self._node_process.lines.popleft()))
-                return
+            while lines and process.takes_lines and not (process.connection.full or process.connection.dead):
+                self._say(process, lines.popleft())
 
-    def _send_status(self, now: float) -> None:
-        """Send the node's status if it has changed, and otherwise every `STANDING_EVERY` seconds."""
+    def _look_at_status(self, now: float) -> None:
+        """Have the node's status sent to all processes if it has changed, and otherwise every `STANDING_EVERY`
+        seconds."""
         node, engine = self._node, self._node.engine
         route = engine.forwarding.route()
         if route != self._route:
@@ -456,14 +390,13 @@ class AttachedProcesses:
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
-        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, self._low_room()
+        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full
         expired = node.machine.hidden_by if node.reads.ahead else 0
         if told == self._told and now < self._tell_at and expired in (0, self._expired):
             return
-        if self._low_room() is not None:
+        self._told, self._tell_at, self._expired = told, now + STANDING_EVERY, expired
+        if engine.forwarding.alone:
             node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
-        self._expired = expired
-        self._told, self._tell_at = (*told[:-1], self._low_room()), now + STANDING_EVERY
         level = node.feature_level
         too_high, final = "", False
         if level.current < LEVEL:
@@ -472,31 +405,18 @@ class AttachedProcesses:
         number = None if route is None else self._routes
         # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
-        status = replace(node.status(), sharing="attached", attached=self.pids)
+        status = replace(self.status(), sharing="attached")
         time = node.cluster_clock.now()
         standing = msg.Standing(number, status, time, now, fresh_as_of, too_high, final, full, expired)
         body = msg.encode(standing)
-        host = None
-        if self._node_process is not None:
+        for process in self._processes.values():
+            process.status = body
+        attached = [each for each in self._processes.values() if each.attached]
+        if self._node_process is not None and attached:
             # If work must be done only once per machine, programs written for 0.2.0 do it in the process whose
             # `sharing` is "host". So one process is told that it is the host: the one that attached first.
-            attached = [each for each in self._processes.values() if each.attached]
-            host = min(attached, key=attrgetter("order"), default=None)
-        for process in self._processes.values():
-            # A process that is only busy must still get its status while its connection is full of log entries. If much
-            # more than that is queued, the process is probably suspended.
-            if process.attached and not process.connection.dead and process.connection.queued <= 2 * unix.FULL_BYTES:
-                if process is host:
-                    process.connection.send(msg.encode(replace_in(standing, status=replace(status, sharing="host"))))
-                else:
-                    process.connection.send(body)
-
-    def _low_room(self) -> int | None:
-        """Return how many bytes of values the node can still store, or None if there is plenty of room. A node with
-        peers doesn't decide this alone, so it returns None, too."""
-        engine, room = self._node.engine, self._node.store.room
-        low = room is not None and room < LOW_ROOM * engine.state.options.max_value_bytes
-        return room if low and engine.forwarding.alone else None
+            host = min(attached, key=attrgetter("attached"))
+            host.status = msg.encode(replace_in(standing, status=replace(status, sharing="host")))
 
     def _send_log(self, process: _Process) -> None:
         """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
@@ -504,7 +424,10 @@ class AttachedProcesses:
         engine, log, connection = self._node.engine, self._node.store.log, process.connection
         while not (connection.full or connection.dead):
             if process.rows is not None:
-                self._send_rows(process)
+                rows = next(process.rows, [])
+                process.state_bytes += sum(map(_size_of, rows))
+                self._say(process, msg.Rows(rows, last=not rows))
+                process.rows = process.rows if rows else None
             elif process.sent >= engine.state.last_applied:
                 if process.state_at is not None and process.applied >= process.state_at:
                     process.state_at = None
@@ -526,32 +449,13 @@ class AttachedProcesses:
         return self._entries[2]
 
     def _begin_state(self, process: _Process) -> None:
-        machine = self._node.machine
+        machine, applied = self._node.machine, self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
-        self._say(
-            process,
-            msg.StateHeader(
-                machine.applied_index, machine.revision, machine.next_position, sessions, dict(machine.kept)
-            ),
-        )
-        pairs = machine.pairs()
-        process.rows, process.rows_left, process.sent = iter(pairs), len(pairs), machine.applied_index
-        process.state_at, process.state_bytes = process.sent, 0
-
-    def _send_rows(self, process: _Process) -> None:
-        assert process.rows is not None
-        rows, size = [], 0
-        for _, item in islice(process.rows, ROWS_AT_ONCE):
-            rows.append((item.position, item.key, item.value, item.revision))
-            size += len(item.key) + len(item.value)
-            if size >= CHUNK_BYTES:
-                break
-        process.rows_left -= len(rows)
-        process.state_bytes += size
-        last = not process.rows_left
-        self._say(process, msg.Rows(rows, last))
-        if last:
-            process.rows = None
+        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, dict(machine.kept))
+        self._say(process, header)
+        rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
+        process.rows = in_parts(rows, _size_of, CHUNK_BYTES)
+        process.sent, process.state_at, process.state_bytes = applied, applied, 0
 
     # -- requests, in worker threads ----------------------------------------------------------------------------------
 
@@ -564,19 +468,16 @@ class AttachedProcesses:
             logger.exception("%s: could not do what process %s asked", self._node.engine.address, process.pid)
             why = "an internal error of the process that runs the node: see its log"
             said = msg.Said(request.number, error="ReplidictError", text=why)
-        try:
+        with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
             self._node.call(lambda: self._say(process, said))
-        except ReplidictError:
-            pass  # the node has stopped, which closes the connection
 
     def _said(self, request: msg.Request) -> msg.Said:
         match request:
-            case msg.ChangeMembers(number, TransferTo(address), seconds):
-                self._cluster.hand_over(address, seconds)
-                return msg.Said(number)
             case msg.ChangeMembers(number, change, seconds):
-                assert not isinstance(change, TransferTo)
-                self._cluster.change(change, seconds)
+                if isinstance(change, TransferTo):
+                    self._cluster.hand_over(change.address, seconds)
+                else:
+                    self._cluster.change(change, seconds)
                 return msg.Said(number)
             case msg.GetMembers(number):
                 return msg.Said(number, members=list(self._cluster.members()))
@@ -589,27 +490,40 @@ class AttachedProcesses:
     def await_ended_leases(self, seconds: float) -> None:
         """Wait at most `seconds` until the leases of all disconnected processes have ended (rule 3). Any thread except
         the node's may call this."""
-        self._lease_ending.wait(self._notice_gone, seconds)
+        done = Latch()
+
+        def look() -> None:
+            self._notice_gone()
+            if self._node.proposals.busy:
+                # This empty command is applied after those that end the leases.
+                self._node.leases.submit_until_applied(cmd.EndLeases([]), done.set)
+            else:
+                done.set()
+
+        with suppress(ReplidictError):  # raised if the node has stopped
+            # Run `look` one step later than usual. Before that step, the node reads from all connections, so it notices
+            # which processes have disconnected.
+            self._node.call(lambda: self._node.call(look))
+            done.wait(seconds)
 
     def close(self, failure: ReplidictError) -> None:
         """Disconnect all processes, because the node has stopped. They keep their leases and look for another node
-        process."""
+        process. If the node process has failed, they are told why."""
         self._node.after_step = None
         if self._node_process is not None and not isinstance(failure, ClosedError):
             text = f"{self._node.engine.address}: the node has stopped: {failure}"
-            self._node_process.lines.append(msg.Logged(__name__, ERROR, text))
+            self._node_process.lines.append(msg.Logged(__name__, logging.ERROR, text))
             self._pass_lines()
+            for process in self._processes.values():
+                if process.takes_lines:  # a process of release 0.2.0 would not look for another node
+                    self._say(process, msg.AttachRefused(text, try_again=True))
         self._workers.close()
-        if self._listener is not None:
-            self._node.engine.poller.unsubscribe(self._listener.fileno())
-            self._listener.close()
-            self._listener = None
-            name = self._directory / unix.NAME
-            try:
-                if os.path.samestat(name.stat(), self._named):  # if not, another node has already replaced the socket
-                    name.unlink()
-            except OSError:
-                pass  # the next node replaces the socket
+        self._node.engine.poller.unsubscribe(self._listener.fileno())
+        self._listener.close()
+        name = self._directory / unix.NAME
+        with suppress(OSError):  # the next node replaces the socket
+            if os.path.samestat(name.stat(), self._named):  # if not, another node has already replaced it
+                name.unlink()
         for process in self._processes.values():
             process.connection.close()
         self._processes = {}
@@ -617,3 +531,9 @@ class AttachedProcesses:
     def join(self) -> None:
         """Wait for requests in progress. Stop the node first, and don't call this in a worker thread."""
         self._workers.join()
+
+
+def _size_of(row: msg.Row) -> int:
+    """Return the approximate size of a row in a message, in bytes."""
+    _, key, value, _ = row
+    return 256 + len(key) + len(value)

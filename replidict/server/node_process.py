@@ -22,12 +22,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty
 from typing import Any
-
-from typing_extensions import override
 
 from replidict.client import Joiner, joiner
 from replidict.errors import ReplidictError, StorageError
@@ -96,21 +95,7 @@ def opener(settings: msg.NodeSettings, codec: Codec) -> Callable[..., OpenNode]:
     `OpenNode`.
     """
     security, join = joining(settings)
-
-    def open_it(directory: Directory, *, shared: bool = False) -> OpenNode:
-        return OpenNode(
-            directory,
-            settings.address,
-            settings.founders,
-            join,
-            security,
-            codec,
-            settings.options,
-            listen=settings.listen,
-            shared=shared,
-        )
-
-    return open_it
+    return partial(OpenNode, settings=settings, security=security, join=join, codec=codec)
 
 
 def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]:
@@ -161,16 +146,13 @@ def taken_over(path: str | os.PathLike[str]) -> Directory:
 def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
     """Send a message to the process that runs the node. Returns its answer, and the file descriptors that it sends
     along. Both are empty if there is no such process."""
-    if sys.platform == "win32":
-        return b"", []
-    try:
-        with unix.call(Path(path).absolute()) as sock:
+    if sys.platform != "win32":
+        with suppress(OSError), unix.call(Path(path).absolute()) as sock:
             sock.settimeout(GIVE_WAY_WITHIN)
             sock.sendall(frame(msg.encode(message)))
             said, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
             return said, descriptors
-    except OSError:
-        return b"", []
+    return b"", []
 
 
 class _Channel:
@@ -219,13 +201,13 @@ class NodeStart:
             # These are raised if the new process has died. `is_over` then raises an error with the reason.
             with suppress(BrokenPipeError, ConnectionResetError):
                 self._channel.ours.sendall(_BEGIN.encode())
-                socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock_descriptors)
+                socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock.descriptors)
                 self._channel.ours.sendall(path + frame(said))
         except BaseException:
             self._channel.close()
             raise
         finally:
-            directory.handed_over()
+            directory.lock.handed_over()
 
     def is_over(self, seconds: float = 0.0) -> bool:
         """Wait up to `seconds` for the process to open the node or die. Returns False if neither has happened yet.
@@ -329,7 +311,7 @@ def _open(path: Path, lock: list[int], process: NodeProcess) -> OpenNode:
     settings = process.settings
     open_it = opener(settings, _NoCodec() if settings.own_codec else DEFAULT_CODEC)
     logger = logging.getLogger("replidict")
-    logger.addHandler(_Lines(process))
+    logger.addHandler(process)
     logger.setLevel(logging.DEBUG)
     directory = Directory(path, lock)
     if settings.address == NO_NETWORK and member_of(path) not in (None, NO_NETWORK):
@@ -357,18 +339,6 @@ class _NoCodec:
         )
 
 
-class _Lines(logging.Handler):
-    """A logging handler that queues this process's log lines, so that an attached program can log them."""
-
-    def __init__(self, process: NodeProcess) -> None:
-        super().__init__()
-        self._process = process
-
-    @override
-    def emit(self, record: logging.LogRecord) -> None:
-        self._process.lines.append(msg.Logged(record.name, record.levelno, self.format(record)))
-
-
 class _Life:
     """Decides when the process exits."""
 
@@ -391,8 +361,8 @@ class _Life:
             with suppress(Empty):
                 message, sock = self._process.gone.get(timeout=LOOK_EVERY)
                 if isinstance(message, msg.GiveWay) and sys.platform != "win32":
-                    lock = [os.dup(each) for each in host.directory.lock_descriptors]
-                    host.directory.handed_over()
+                    lock = [os.dup(each) for each in host.directory.lock.descriptors]
+                    host.directory.lock.handed_over()
                     host.close()
                     socket.send_fds(sock, [b"!"], lock)
                     return

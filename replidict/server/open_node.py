@@ -10,9 +10,9 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from pysyncobj.node import Node as NodeName
 
@@ -26,18 +26,19 @@ from replidict.node.backups import Automatic, Backups
 from replidict.node.calls import Futures
 from replidict.node.local_node import Ticker, Waker
 from replidict.node.raft_node import RaftNode
-from replidict.options import NO_NETWORK, Options
+from replidict.options import NO_NETWORK
+from replidict.protocol.attach_messages import NodeSettings
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcess
 from replidict.server.request_handler import RequestHandler
-from replidict.server.supersede_notifier import SupersedeNotifier
+from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
 from replidict.storage.directory import DISK_CURE, Beginning, Directory, InUseError, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
-from replidict.storage.schema import Identity
+from replidict.storage.schema import Identity, old_clusters
 from replidict.storage.store import Store
 from replidict.threads import OWN_THREADS, Latch, OwnThread, Workers, clock, in_own_thread, start_program_thread
 from replidict.transport.handshake import NodeIdentity
@@ -92,46 +93,43 @@ class StopCallbacks:
                 logger.exception("a callback of on_stop raised")
 
 
-# -- certificate renewal ----------------------------------------------------------------------------------------------
+# -- regular work -----------------------------------------------------------------------------------------------------
 #
-# Reads a node's certificates again when their files are replaced. A separate thread does this, because the node's
-# thread must not wait for these files, which may be on a network file system.
+# What a node does regularly in threads of their own, because the node's thread can't, or must not wait for it.
 
 
 LOOK_EVERY = 5.0
 """How often to look for new certificates, in seconds. A new file is not read until it has been unchanged for this long,
 because someone may still be copying it."""
 
+LEASES_EVERY = 0.5
+"""How often to look for leases that were not renewed in time, in seconds. The node's thread does this, too, and sooner,
+unless the disk hangs."""
 
-class CertificateRenewal:
-    """The thread that looks for new certificates, if the node has TLS."""
 
-    def __init__(self, address: str, security: Security | None) -> None:
-        self._address, self._security = address, security
-        self._stopping = Latch()
-        self._thread = OwnThread(self._run, f"{OWN_THREADS}certificates")
+class RegularWork(OwnThread):
+    """A thread that calls a function every `seconds`."""
 
-    def start(self) -> None:
-        """Start the thread if the node has certificates."""
-        if self._security is not None and self._security.tls is not None:
-            self._thread.start()
+    def __init__(self, name: str, function: Callable[[], object], seconds: float) -> None:
+        super().__init__(self._repeat, f"{OWN_THREADS}{name}")
+        self._function, self._seconds, self._stopping = function, seconds, Latch()
 
     def stop(self) -> None:
         """Tell the thread to end."""
         self._stopping.set()
 
-    def join(self) -> None:
-        """Wait until the thread has ended. Call `stop` first."""
-        self._thread.join()
+    def _repeat(self) -> None:
+        while not self._stopping.wait(self._seconds):
+            self._function()
 
-    def _run(self) -> None:
-        assert self._security is not None
-        while not self._stopping.wait(LOOK_EVERY):
-            try:
-                if self._security.read_if_replaced():
-                    logger.info("%s: uses its new certificates for all connections from now on", self._address)
-            except (SecurityError, OSError) as error:
-                logger.error("%s: keeps using its old certificates: %s", self._address, error)
+
+def _renew_certificates(address: str, security: Security) -> None:
+    """Read a node's certificates again if their files were replaced. The files may be on a network file system."""
+    try:
+        if security.read_if_replaced():
+            logger.info("%s: uses its new certificates for all connections from now on", address)
+    except (SecurityError, OSError) as error:
+        logger.error("%s: keeps using its old certificates: %s", address, error)
 
 
 # -- open node --------------------------------------------------------------------------------------------------------
@@ -158,14 +156,11 @@ class OpenNode:
     def __init__(
         self,
         directory: Directory,
-        address: str,
-        founders: list[str],
-        join: Joiner | None,
+        settings: NodeSettings,
         security: Security | None,
+        join: Joiner | None,
         codec: Codec,
-        options: Options,
         *,
-        listen: str | None = None,
         shared: bool = False,
     ) -> None:
         """Open the node in a locked directory, listen for other nodes, and start the threads.
@@ -175,13 +170,10 @@ class OpenNode:
 
         Args:
             directory: The locked directory.
-            address: The node's address, which the other members use.
-            founders: The founders' addresses, if the node founds a cluster.
-            join: Adds the node to a running cluster. None if the node should not join one.
+            settings: The node's address and options, and the founders if the node founds a cluster.
             security: Protects the connections. None for a node without a network.
+            join: Adds the node to a running cluster. None if the node should not join one.
             codec: Encodes the values.
-            options: The node's options.
-            listen: Where to listen, if not at `address`.
             shared: Whether other processes will attach.
 
         Raises:
@@ -194,6 +186,7 @@ class OpenNode:
         self.stop_callbacks = StopCallbacks()
         # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
         self._to_start = {"threads": True}
+        options = settings.options
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
@@ -201,8 +194,8 @@ class OpenNode:
             cleanup.callback(self._waker.close)
             # Without a network or attached processes, nobody needs old log entries.
             log_retain = 0 if security is None and not shared else options.log_retain
-            store = self._open_store(address, listen, founders, join, options, log_retain, cleanup)
-            network = NoTransport if security is None else _network(store.identity, listen, security, options, cleanup)
+            store = self._open_store(settings, join, log_retain, cleanup)
+            network = NoTransport if security is None else _network(store.identity, settings, security, cleanup)
             self.node = RaftNode(
                 store,
                 codec=codec,
@@ -214,9 +207,9 @@ class OpenNode:
                 snapshot_directory=directory.path,
                 wake=self._wake,
             )
-            self.bare_node, self.statistics = self.node, self.node.statistics
+            self.bare_node = self.node
             self.address, self.path = store.identity.address, directory.path
-            self._check_founders(founders)
+            self._check_founders(settings.founders)
             self.node.recover()
             self.backups = Backups(self.node, self.directory.path)
             self.security = security
@@ -228,17 +221,20 @@ class OpenNode:
             if isinstance(transport, TcpTransport):
                 clients = transport.clients
                 self._request_handler = RequestHandler(
-                    self.node, clients, self.cluster, self.backups, codec, options, self.directory.path, self.status
+                    self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
-            recovered = self.node.store.recovered
-            self._supersede_notifier = (
-                None if security is None or recovered is None else SupersedeNotifier(self.node, security, recovered)
-            )
             self._automatic = Automatic(self.backups, self.directory.path, options.snapshot_retain)
-            self._renewal = CertificateRenewal(self.address, security)
+            self._helpers: list[Automatic | RegularWork | SupersedeNotifier] = [
+                self._automatic, RegularWork("leases", self.node.leases.end_overdue, LEASES_EVERY)
+            ]  # fmt: skip
+            if security is not None:
+                self._helpers += supersede_notifiers(self.node, security, store.recovered)
+                if security.tls is not None:
+                    renew = partial(_renew_certificates, self.address, security)
+                    self._helpers.append(RegularWork("certificates", renew, LOOK_EVERY))
             self._log_writer = LogWriter()
             cleanup.pop_all()
-        self._ticker = Ticker(self.node, self._waker, self._end, self._let_go, self.directory.check_lock)
+        self._ticker = Ticker(self.node, self._waker, self._end, self._let_go, self.directory.lock.check)
         _open_hosts.add(self)
         if not workers_will_be_forked():
             self._start()
@@ -252,7 +248,7 @@ class OpenNode:
         """Start the threads, unless they were started before."""
         if not self._to_start.pop("threads", False):
             return
-        at_end_of_child(_close_all)
+        at_end_of_child(_close_open_hosts)
         try:
             before_threads(self.directory.path)
             self._log_writer.start()
@@ -262,27 +258,16 @@ class OpenNode:
             raise
         try:
             self._ticker.start()
-            self._automatic.start()
-            self._renewal.start()
-            if self._supersede_notifier is not None:
-                self._supersede_notifier.start()
+            for helper in self._helpers:
+                helper.start()
         except BaseException:
             self.close()
             raise
 
-    def _open_store(
-        self,
-        address: str,
-        listen: str | None,
-        founders: list[str],
-        join: Joiner | None,
-        options: Options,
-        log_retain: int,
-        cleanup: ExitStack,
-    ) -> Store:
+    def _open_store(self, settings: NodeSettings, join: Joiner | None, log_retain: int, cleanup: ExitStack) -> Store:
         """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
         the node is still a member."""
-        directory = self.directory
+        directory, address, durability = self.directory, settings.address, settings.options.durability
         if _inode(directory.file) in _files_of_parents:
             raise StorageError(
                 f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
@@ -291,18 +276,18 @@ class OpenNode:
         _files.add(directory.file)
         cleanup.callback(_files.discard, directory.file)
         if join is not None:
-            joined = directory.create_database(address, partial(_let_in, directory, address, listen, join))
-        elif directory.create_database(address, partial(_found, directory, founders)):
+            joined = directory.create_database(address, partial(_let_in, directory, address, settings.listen, join))
+        elif directory.create_database(address, partial(_found, directory, settings.founders)):
             cleanup.callback(directory.file.unlink)
             cleanup.callback(directory.mark.unlink, missing_ok=True)
         try:
             tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
         except OSError as error:
             raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
-        connection = connect(directory.file, options.durability)
+        connection = connect(directory.file, durability)
         cleanup.callback(connection.close)
         try:
-            mark = HighWaterMark(directory.mark) if options.durability == "fsync" else None
+            mark = HighWaterMark(directory.mark) if durability == "fsync" else None
         except OSError as error:
             raise StorageError(f"{directory.mark}: can't be opened: {error.strerror}. {DISK_CURE}") from error
         if mark is not None:
@@ -315,8 +300,10 @@ class OpenNode:
             raise another_address(directory.path, own, address, members == {own})
         if own not in members:
             raise removed(own)
+        if not (store.members.index or store.log.last_index):
+            members = {own}  # this founder may never have met the others, and they may be in another cluster
         if join is not None and not joined:
-            join.check_joined(directory.path, store.identity.cluster_id, members)
+            join.check_joined(directory.path, {store.identity.cluster_id, *old_clusters(store.recovered)}, members)
         return store
 
     def _check_founders(self, founders: list[str]) -> None:
@@ -358,15 +345,9 @@ class OpenNode:
         if not can_wait:
             return
         self._ticker.join()
-        self._automatic.join()
-        self._renewal.join()
-        self.futures.join()
-        if self._supersede_notifier is not None:
-            self._supersede_notifier.join()
-        if self._request_handler is not None:
-            self._request_handler.join()
-        if self._attached is not None:
-            self._attached.join()
+        for part in (*self._helpers, self.futures, self._request_handler, self._attached):
+            if part is not None:
+                part.join()
         self._log_writer.finish()
         self._log_writer.join()
         _open_hosts.discard(self)
@@ -388,26 +369,20 @@ class OpenNode:
         Raises `ReplidictError` if the socket can't be opened. If the node has stopped, raises the error that stopped
         it.
         """
-        attached = AttachedProcesses(self.node, self.directory.path, self.cluster, self.backups, node_process)
-        self.node.call(attached.begin).result()
-        self._attached = attached
+        self._attached = self.node.call(
+            lambda: AttachedProcesses(self.node, self.directory.path, self.cluster, self.backups, node_process)
+        ).result()
 
     def status(self) -> Status:
         """Return the node's status, including the attached processes."""
-        status = self.node.status()
-        if (attached := self._attached) is None:
-            return status
-        watchers = status.watchers + attached.watchers
-        return replace(status, sharing="host", attached=attached.pids, watchers=watchers)
+        return self.node.status() if self._attached is None else self._attached.status()
 
     def _end(self, error: ReplidictError) -> None:
         self.node.fail_calls(error)
         if self._attached is not None:
             self._attached.close(error)
-        self._automatic.stop()
-        self._renewal.stop()
-        if self._supersede_notifier is not None:
-            self._supersede_notifier.stop()
+        for helper in self._helpers:
+            helper.stop()
         if self._request_handler is not None:
             self._request_handler.close()
         self.backups.end(error)
@@ -434,8 +409,6 @@ class OpenNode:
                 "can use it, too"
             )
         )
-        if self._supersede_notifier is not None:
-            self._supersede_notifier.abandon()
         _of_parents.append(self.node)
         self._waker.abandon()
 
@@ -516,19 +489,22 @@ def _after_fork_in_child() -> None:
 in_forked_child(_after_fork_in_child)
 
 
-@atexit.register
-def _close_all() -> None:
-    for host in list(_open_hosts):
+def close_all(hosts: weakref.WeakSet[Any]) -> None:
+    """Close these nodes, because the interpreter is exiting."""
+    for host in list(hosts):
         try:
             host.close_unreferenced()
         finally:
             host.close()  # an earlier `close` may have returned before the node had stopped
 
 
-def _network(
-    identity: Identity, listen: str | None, security: Security, options: Options, cleanup: ExitStack
-) -> MakeTransport:
+_close_open_hosts = partial(close_all, _open_hosts)
+atexit.register(_close_open_hosts)
+
+
+def _network(identity: Identity, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
     """Return the function with which the engine creates the node's transport."""
+    options = settings.options
 
     def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
         made = TcpTransport(
@@ -537,7 +513,7 @@ def _network(
             others,
             poller=engine.poller,
             identity=NodeIdentity(identity.cluster_id, identity.node_id, identity.address, options.lease_reads),
-            listen=listen,
+            listen=settings.listen,
             security=security,
             clock=clock,
             max_frame_bytes=options.max_frame_bytes,

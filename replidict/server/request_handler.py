@@ -6,7 +6,7 @@ import datetime as dt
 import re
 import secrets
 import time
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 from itertools import chain
@@ -32,7 +32,6 @@ from replidict.node.operations import PLAIN, Modifiers, Operations
 from replidict.node.raft_node import RaftNode
 from replidict.node.reads import confirm, keys_in_order
 from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.options import Options
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -144,6 +143,17 @@ POOLS = {"waits": 16, "changes": 4, "looks": 4, "lists": 4, "copies": 2, "watche
 - `watches`: requests to watch the dict
 """
 
+_REQUESTS = {
+    "changes": (msg.AddPeerRequest, msg.RemovePeerRequest, msg.TransferRequest, msg.JoinRequest),
+    "looks": (
+        msg.GetRequest, msg.GetMembersRequest, msg.SupersedeRequest, msg.GetLocksRequest, msg.GetLimitsRequest,
+    ),
+    "lists": (msg.ListKeysRequest,),
+    "copies": (msg.BackupRequest, msg.ExportRequest),
+    "watches": (msg.WatchRequest,),
+}  # fmt: skip
+"""The requests of each kind, except for `waits`: these are all others, and linearizable reads."""
+
 NO_THREAD = "this node can't start another thread: try again"
 FULL_PAUSE = 0.05  # seconds before trying again to send to a client whose buffer is full
 PIECE_BYTES = 256 * 1024
@@ -157,10 +167,6 @@ _ID = re.compile("[0-9a-f]{32}")
 T = TypeVar("T")
 
 
-class _GoneError(Exception):
-    """The client has disconnected, so its backup is abandoned."""
-
-
 class RequestHandler:
     """Handles the requests of one node's clients. Only the node's thread may call `hear` and `over`. Any thread may
     call `close` and `join`."""
@@ -172,14 +178,14 @@ class RequestHandler:
         cluster: ClusterAdmin,
         backups: Backups,
         codec: Codec,
-        options: Options,
         directory: Path,
         status: Callable[[], Status],
     ) -> None:
         """`directory` is the node's directory, and `status` returns the node's status."""
         self._node, self._clients, self._cluster, self._backups = node, clients, cluster, backups
-        self._codec, self._options, self._directory, self._status = codec, options, directory, status
-        self._operations: Operations[Any, Any] = Operations(node, codec, options)
+        self._codec, self._directory, self._status = codec, directory, status
+        self._options = node.engine.state.options
+        self._operations: Operations[Any, Any] = Operations(node, codec, self._options)
         self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
         for left in directory.glob(f"{ASKED}*"):
             remove(left)  # an earlier process was killed during a backup
@@ -232,8 +238,6 @@ class RequestHandler:
                 for answer in answers:
                     if not self._send(client, answer):
                         return
-        except _GoneError:
-            pass
         except (ReplidictError, ValueError) as error:
             name = type(error).__name__
             known = name if hasattr(errors, name) or name == "ValueError" else "ReplidictError"
@@ -262,62 +266,71 @@ class RequestHandler:
         """Handle a request, and yield its answers."""
         left = max(deadline - clock(), 0.0)
         match request:
-            case msg.GetRequest():
-                yield self._get(request, left)
-            case msg.SetRequest():
-                yield self._stored(request, PLAIN, left)
-            case msg.AddRequest():
-                yield self._held(request.id, self._operations.add(*_pair(request), PLAIN, left))
-            case msg.ReplaceRequest():
-                yield self._held(request.id, self._operations.replace(*_pair(request), request.revision, PLAIN, left))
-            case msg.SetWithTtlRequest():
-                yield self._set_for_a_while(request, left)
-            case msg.BreakLockRequest():
-                yield self._held(request.id, self._operations.break_lock(request.name, request.token, left))
-            case msg.GetLocksRequest():
-                found = self._node.look(lambda: self._node.locks.infos(self._node.cluster_clock.now()))
-                yield msg.LocksAnswer(request.id, list(found))
-            case msg.DeleteRequest():
-                yield self._held(request.id, self._operations.delete(decode_key(request.key), left))
-            case msg.IncrementRequest():
-                yield self._increment(request, left)
             case msg.ListKeysRequest() if request.linearizable:
                 make_current(self._node, left)
                 if not self._put(client, replace(request, linearizable=False), deadline):
                     raise ReplidictError(NO_THREAD)
-            case msg.ListEntriesRequest():
-                yield from self._entries(request)
-            case msg.ListKeysRequest():
-                yield from self._keys(request)
-            case msg.ExportRequest():
-                yield from self._export(request, left)
-            case msg.SetManyRequest():
-                yield self._set_many(request, left)
-            case msg.DeletePrefixRequest():
-                count = write(self._node, cmd.DeletePrefix(request.prefix), len(request.prefix), left)
-                yield msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
-            case msg.GetLimitsRequest():
-                yield msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
-            case msg.GetMembersRequest():
-                yield msg.MembersAnswer(request.id, list(self._cluster.members()))
-            case msg.BackupRequest():
-                yield from self._backup(client, request)
+                return
             case msg.WatchRequest():
                 waits = partial(self._clients.waits, client, request.id)
                 yield from changes_for(request, self._node, waits, self._plain)
+                return
+            case msg.ListEntriesRequest():
+                yield from self._entries(request)
+            case msg.ListKeysRequest():
+                for keys in in_parts(self._listed(request), len, KEYS_BYTES):
+                    yield msg.KeysAnswer(request.id, keys)
+            case msg.ExportRequest():
+                yield from self._export(request, left)
+            case msg.BackupRequest():
+                yield from self._backup(client, request)
             case msg.AddPeerRequest():
                 self._cluster.change(AddMember(member_of(request.address), request.voter), left)
-                yield msg.DoneAnswer(request.id)
             case msg.RemovePeerRequest():
                 self._cluster.change(RemoveMember(member_of(request.address), request.force), left)
-                yield msg.DoneAnswer(request.id)
             case msg.TransferRequest():
                 self._cluster.hand_over(None if request.to is None else member_of(request.to), left)
-                yield msg.DoneAnswer(request.id)
-            case msg.JoinRequest():
-                yield self._let_in(request, left)
             case msg.SupersedeRequest():
-                yield self._hear_of_successor(request)
+                self._hear_of_successor(request)
+            case _:
+                yield self._answer(request, left)
+                return
+        yield msg.DoneAnswer(request.id)
+
+    def _answer(self, request: Request, left: float) -> Answer:
+        """Handle a request that has a single answer with a result."""
+        match request:
+            case msg.GetRequest():
+                return self._get(request, left)
+            case msg.SetRequest():
+                return self._set(request, left)
+            case msg.AddRequest():
+                return self._set(request, left, if_absent=True)
+            case msg.ReplaceRequest():
+                return self._set(request, left, if_revision=request.revision)
+            case msg.SetWithTtlRequest():
+                modifiers = Modifiers(milliseconds(ttl_of(request.ttl)))
+                return self._set(request, left, modifiers, request.if_absent, request.if_revision)
+            case msg.SetManyRequest():
+                return self._set_many(request, left)
+            case msg.IncrementRequest():
+                return self._increment(request, left)
+            case msg.DeleteRequest():
+                return self._held(request.id, self._operations.delete(decode_key(request.key), left))
+            case msg.DeletePrefixRequest():
+                count = write(self._node, cmd.DeletePrefix(request.prefix), len(request.prefix), left)
+                return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
+            case msg.BreakLockRequest():
+                return self._held(request.id, self._operations.break_lock(request.name, request.token, left))
+            case msg.GetLocksRequest():
+                return msg.LocksAnswer(request.id, list(self._node.lock_infos()))
+            case msg.GetLimitsRequest():
+                return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
+            case msg.GetMembersRequest():
+                return msg.MembersAnswer(request.id, list(self._cluster.members()))
+            case msg.JoinRequest():
+                return self._let_in(request, left)
+        raise AssertionError(request)
 
     # -- the dict -----------------------------------------------------------------------------------------------------
 
@@ -332,17 +345,20 @@ class RequestHandler:
             return msg.ValueAnswer(request.id, None, 0)
         return msg.ValueAnswer(request.id, self._plain(request.key, item.value), item.revision)
 
-    def _set_for_a_while(self, request: msg.SetWithTtlRequest, left: float) -> Answer:
-        key, value = _pair(request)
-        modifiers = Modifiers(milliseconds(ttl_of(request.ttl)))
-        if request.if_absent:
+    def _set(
+        self,
+        request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest,
+        left: float,
+        modifiers: Modifiers = PLAIN,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+    ) -> Answer:
+        key, value = decode_key(request.key), decode(request.value)
+        if if_absent:
             return self._held(request.id, self._operations.add(key, value, modifiers, left))
-        if request.if_revision is not None:
-            return self._held(request.id, self._operations.replace(key, value, request.if_revision, modifiers, left))
-        return self._stored(request, modifiers, left)
-
-    def _stored(self, request: msg.SetRequest | msg.SetWithTtlRequest, modifiers: Modifiers, left: float) -> Answer:
-        operation, size = self._operations.put(*_pair(request), modifiers)
+        if if_revision is not None:
+            return self._held(request.id, self._operations.replace(key, value, if_revision, modifiers, left))
+        operation, size = self._operations.put(key, value, modifiers)
         revision = write(self._node, operation, size, left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
@@ -379,11 +395,6 @@ class RequestHandler:
         revision = write(self._node, operation, len(request.entries), left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _keys(self, request: msg.ListKeysRequest) -> Iterator[Answer]:
-        for keys in in_parts(self._listed(request), len, KEYS_BYTES):
-            yield msg.KeysAnswer(request.id, keys)
-        yield msg.DoneAnswer(request.id)
-
     def _listed(self, request: msg.ListKeysRequest) -> Iterator[bytes]:
         """Return the encoded keys that a client has asked for."""
         self._node.await_copy(request.timeout)
@@ -397,7 +408,6 @@ class RequestHandler:
         entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
         for part in in_parts(entries, size_of, PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, part)
-        yield msg.DoneAnswer(request.id)
 
     def _export(self, request: msg.ExportRequest, left: float) -> Iterator[Answer]:
         make_current(self._node, left)
@@ -418,7 +428,6 @@ class RequestHandler:
 
         for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))
-        yield msg.DoneAnswer(request.id)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 
@@ -441,21 +450,20 @@ class RequestHandler:
             members.voters, members.learners, members.node_ids, members.readers,
         )  # fmt: skip
 
-    def _hear_of_successor(self, request: msg.SupersedeRequest) -> Answer:
+    def _hear_of_successor(self, request: msg.SupersedeRequest) -> None:
         # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
         at = dt.datetime.fromisoformat(request.at).isoformat()
         said = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
         _check_id("successor", said.successor)
         _check_id("node_id", said.node_id)
         self._node.call_and_wait(lambda: self._node.engine.superseded.hear(said))
-        return msg.DoneAnswer(request.id)
 
     # -- backups ------------------------------------------------------------------------------------------------------
 
     def _backup(self, client: int, request: msg.BackupRequest) -> Iterator[Answer]:
         def look_up() -> None:
             if not self._clients.waits(client, request.id):
-                raise _GoneError
+                raise ReplidictError("the client has disconnected")
 
         file = self._directory / f"{ASKED}{secrets.token_hex(4)}"
         try:
@@ -463,7 +471,6 @@ class RequestHandler:
             with file.open("rb") as opened:
                 while piece := opened.read(PIECE_BYTES):
                     yield msg.PieceAnswer(request.id, total, piece)
-            yield msg.DoneAnswer(request.id)
         except OSError as error:
             raise not_made(file, error) from error
         finally:
@@ -490,35 +497,12 @@ def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Itera
         yield part
 
 
-def _pair(
-    request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest,
-) -> tuple[Hashable, Any]:
-    return decode_key(request.key), decode(request.value)
-
-
 def _check_id(name: str, given: str) -> None:
     if not _ID.fullmatch(given):
         raise ValueError(f"{name}={given!r}: must be 32 hexadecimal digits")
 
 
 def _pool_of(request: Request) -> str:
-    match request:
-        case msg.GetRequest() | msg.ListKeysRequest() if request.linearizable:
-            return "waits"
-        case msg.AddPeerRequest() | msg.RemovePeerRequest() | msg.TransferRequest() | msg.JoinRequest():
-            return "changes"
-        case (
-            msg.GetRequest()
-            | msg.GetMembersRequest()
-            | msg.SupersedeRequest()
-            | msg.GetLocksRequest()
-            | msg.GetLimitsRequest()
-        ):
-            return "looks"
-        case msg.ListKeysRequest():
-            return "lists"
-        case msg.BackupRequest() | msg.ExportRequest():
-            return "copies"
-        case msg.WatchRequest():
-            return "watches"
-    return "waits"
+    if getattr(request, "linearizable", False):
+        return "waits"
+    return next((pool for pool, kinds in _REQUESTS.items() if isinstance(request, kinds)), "waits")

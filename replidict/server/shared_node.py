@@ -11,8 +11,8 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from replidict.errors import (
     ClosedError,
@@ -31,14 +31,13 @@ from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup
 from replidict.node.calls import Futures, rounded
 from replidict.node.local_node import Ticker, Waker
-from replidict.node.statistics import Statistics
 from replidict.operating_system import user_id
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
 from replidict.server.node_process import PAUSE, NodeStart, bury, joining
-from replidict.server.open_node import FAREWELL, OpenNode, StopCallbacks, another_address, founded_alone, warn_unclosed
+from replidict.server.open_node import FAREWELL, StopCallbacks, another_address, close_all, founded_alone, warn_unclosed
 from replidict.status import Member, Status
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.threads import OWN_THREADS, Latch, clock, in_node_thread, in_own_thread
@@ -196,7 +195,7 @@ class SharedNode:
         self._settings, self._attach_only, self._patience = settings, settings is None, patience
         self._log_throttle = LogThrottle(str(self.path))
         self._closing = False
-        self._node = self.bare_node = AttachedCopy(codec, options, self._wake, self._seek, self._learn, patience)
+        self._node = self.bare_node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
         """The copy of the dict, which may still be empty."""
         self._begin()
         try:
@@ -215,7 +214,7 @@ class SharedNode:
         self._node_pid: int | None = None
         self._waker: Waker | None = None
         self._ticker: Ticker | None = None
-        self._log_writer: LogWriter | None = None
+        self._log_writer = LogWriter()
         self._to_start = {"thread": True}  # one caller pops this item, and starts the thread or prevents its start
         self.futures = Futures(self._node, f"{OWN_THREADS}futures")
         self.cluster = self.backups = AttachedAdmin(self._node, self._patience)
@@ -268,27 +267,28 @@ class SharedNode:
                 return ReplidictError(said.why)
             raise StorageError(said.why)
         assert isinstance(said, msg.Attached)
-        wanted, node = self._settings, said.settings
-        if (
-            wanted is not None
-            and wanted.address != NO_NETWORK
-            and (named_among([said.address], wanted.address) != said.address)
-        ):
-            raise another_address(self.path, said.address, wanted.address, said.address == NO_NETWORK)
-        if wanted is not None and said.alone:
-            if len(wanted.founders) > 1:
-                raise founded_alone(self.path, said.address)
-            _, join = joining(wanted)
-            if join is not None:
-                join.check_joined(self.path, said.cluster_id, [said.address])
-        if wanted is not None and node is not None:
-            for name in ("durability", "lease_reads"):
-                ours, theirs = getattr(wanted.options, name), getattr(node.options, name)
-                if ours != theirs:
-                    return ValueError(
-                        f"{self.path}: the node of this shared dict runs with Options({name}={theirs!r}), not "
-                        f"{ours!r}: give the same in every program"
-                    )
+        wanted = self._settings
+        if wanted is not None:
+            if wanted.address != NO_NETWORK and named_among([said.address], wanted.address) != said.address:
+                raise another_address(self.path, said.address, wanted.address, said.address == NO_NETWORK)
+            if said.alone:
+                if len(wanted.founders) > 1:
+                    raise founded_alone(self.path, said.address)
+                _, join = joining(wanted)
+                if join is not None:
+                    join.check_joined(self.path, {said.cluster_id}, [said.address])
+            options = wanted.options if said.settings is None else said.settings.options
+            for name, ours in vars(wanted.options).items():
+                theirs = getattr(options, name)
+                if ours == theirs or name.startswith("history_"):  # each program keeps a history of its own
+                    continue
+                why = (
+                    f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
+                    "in every program. To change an option, stop them all, then start them"
+                )
+                if name in ("durability", "lease_reads"):
+                    return ValueError(f"{self.path}: {why}")
+                self._log_throttle.log(name, clock(), why)
         self._learn(said)
         return None
 
@@ -380,11 +380,6 @@ class SharedNode:
         return self._node
 
     @property
-    def statistics(self) -> Statistics:
-        """The statistics of this process."""
-        return self.node.statistics
-
-    @property
     def address(self) -> str:
         """The last known address of the node."""
         return self._node.engine.address
@@ -407,8 +402,7 @@ class SharedNode:
         before_threads(self.path)
         if not self._to_start.pop("thread", False):
             return
-        at_end_of_child(_close_all)
-        self._log_writer = LogWriter()
+        at_end_of_child(_close_open_nodes)
         self._waker = waker = Waker()
         self._ticker = Ticker(self._node, waker, lambda error: None, self._let_go, lambda: None)
         try:
@@ -448,14 +442,12 @@ class SharedNode:
             if ticker is not None:
                 ticker.join()
             self.futures.join()
-        if self._log_writer is not None:
-            self._log_writer.finish()
-            if can_wait:
-                self._log_writer.join()
+        self._log_writer.finish()
         starting, self._starting = self._starting, None
         if starting is not None:
             starting.close()
         if can_wait:
+            self._log_writer.join()
             self._await_end()
             _open_nodes.discard(self)
 
@@ -494,9 +486,6 @@ class SharedNode:
             self._begin()
 
 
-Opened: TypeAlias = OpenNode | SharedNode
-"""The node that a `ReplicatedDict` uses: one in this process, or a shared one."""
-
 _open_nodes: weakref.WeakSet[SharedNode] = weakref.WeakSet()
 
 
@@ -508,11 +497,5 @@ def _after_fork_in_child() -> None:
 in_forked_child(_after_fork_in_child)
 
 
-@atexit.register
-def _close_all() -> None:
-    """Close all open nodes. This runs before the `atexit` function of `open_node`, because it is registered later."""
-    for node in list(_open_nodes):
-        try:
-            node.close_unreferenced()
-        finally:
-            node.close()
+_close_open_nodes = partial(close_all, _open_nodes)
+atexit.register(_close_open_nodes)  # this runs before `open_node` closes its nodes, because it is registered later

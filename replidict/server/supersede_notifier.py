@@ -9,7 +9,8 @@ Rules:
    address. So when an old node is started, the notifier finds it in less than an election timeout, before the node can
    have a leader.
 2. The notifier connects as a client. If the node at the address belongs to neither cluster, or refuses the connection,
-   it is left alone.
+   it is left alone. The notifier looks again later, because an old member may come back to this address. It does so
+   less and less often, because the node there may log each attempt.
 3. The request to stop is repeated for as long as the old node runs, because each request keeps that node out of
    elections only for a while. A line is logged only if it differs from the previous one about the same address, and at
    most a few lines are logged per minute.
@@ -19,10 +20,10 @@ Rules:
 from __future__ import annotations
 
 import logging
-from functools import partial
 
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, printable
+from replidict.fork_hooks import open_closed_in_child
 from replidict.logging_thread import LogThrottle
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
@@ -31,6 +32,7 @@ from replidict.storage import schema
 from replidict.threads import OWN_THREADS, Latch, OwnThread
 
 LOOK_EVERY = 0.4  # time between attempts to connect, as a fraction of the election timeout
+LOOK_AGAIN_AFTER = 5.0, 600.0  # seconds until the next attempt after a node was left alone, at first and at most
 TELL_EVERY = 0.5  # seconds between requests to an old member
 CALL_SECONDS = 2.0
 REQUEST_SECONDS = 1.0
@@ -38,71 +40,46 @@ LINES = 5  # the maximum number of log lines per minute, for each address and lo
 TEXT_MAX = 1000  # the maximum length of a member's error message in the log, in characters
 
 
-class SupersedeNotifier:
-    """Looks for members of the old cluster, with one thread for each address."""
+class SupersedeNotifier(OwnThread):
+    """The thread that looks for a member of an old cluster at one address."""
 
-    def __init__(self, node: RaftNode, security: Security, recovered: schema.Recovered) -> None:
-        self._node, self._security = node, security
-        self._old: dict[str, schema.Recovered] = {}
-        before: schema.Recovered | None = recovered
-        while before is not None:
-            self._old[before.cluster_id] = before
-            before = before.before
+    def __init__(self, node: RaftNode, security: Security, place: str, old: dict[str, schema.Recovered]) -> None:
+        """`old` has the recovery of each old cluster, by the cluster's id."""
+        super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {place}")
+        self._node, self._security, self._place, self._old = node, security, place, old
         self._stopping = Latch()
-        self._clients: set[Client] = set()
-        self._said: dict[str, str] = {}  # the last line logged about each address
-        places = {address for old in self._old.values() for address in old.members} - {node.engine.address}
-        self._log_throttle = {place: LogThrottle(node.engine.address) for place in places}
-        self._threads = [
-            OwnThread(partial(self._watch, place), f"{OWN_THREADS}supersede notifier {place}")
-            for place in sorted(places)
-        ]
-
-    def start(self) -> None:
-        """Start the threads."""
-        for cluster_id in self._old:
-            self._security.stretch(cluster_id)  # takes 0.1 s, so derive and cache the keys now
-        for thread in self._threads:
-            thread.start()
+        self._said = ""  # the last line logged
+        self._log_throttle = LogThrottle(node.engine.address)
 
     def stop(self) -> None:
         """Stop making requests."""
         self._stopping.set()
 
-    def join(self) -> None:
-        """Wait for the threads to end. Call `stop` first, and don't call this from one of them."""
-        for thread in self._threads:
-            thread.join()
-
-    def abandon(self) -> None:
-        """Close the connections in a forked child."""
-        for client in self._clients:
-            client.close()
-
-    def _watch(self, place: str) -> None:
+    def _watch(self) -> None:
+        place = self._place
+        pause, longest = LOOK_AGAIN_AFTER
         while not self._stopping.wait(LOOK_EVERY * self._node.engine.state.options.election_timeout):
-            self._log_throttle[place].tick(self._node.engine.clock())
+            self._log_throttle.tick(self._node.engine.clock())
             if place in self._node.engine.state.members.all:
                 continue
             try:
                 with Client(place, security=self._security, timeout=CALL_SECONDS) as client:
                     if client.cluster_id in self._old:
-                        self._clients.add(client)
+                        open_closed_in_child(lambda: client)
                         self._tell(client, self._old[client.cluster_id])
                     elif client.cluster_id != self._node.store.identity.cluster_id:
-                        # it belongs to neither the old cluster nor the new one
-                        self._log(place, logging.INFO, "is of another cluster by now, and left alone")
-                        return
+                        raise ReplidictError("the node that runs there now is of another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
-                pass  # no node runs at this address, or it did not answer
+                pause, _ = LOOK_AGAIN_AFTER  # no node runs at this address, or it did not answer
             except ReplidictError as error:
-                self._log(place, logging.INFO, f"does not let this node in, and is left alone: {error}")
-                return
+                self._log(logging.INFO, f"can't be told that its cluster goes on here: {error}")
+                self._stopping.wait(pause)
+                pause = min(2 * pause, longest)
 
     def _tell(self, client: Client, old: schema.Recovered) -> None:
         """Repeat the request to an old member until `stop` is called. Raises an error if the member can't be reached or
         doesn't answer."""
-        place, me = client.address, self._node.store.identity
+        me = self._node.store.identity
 
         def said(number: int, timeout: float) -> SupersedeRequest:
             return SupersedeRequest(
@@ -110,24 +87,33 @@ class SupersedeNotifier:
                 me.cluster_id, me.address, old.at,
             )  # fmt: skip
 
-        try:
-            while not self._stopping.is_set:
-                try:
-                    client.request(said, DoneAnswer, timeout=REQUEST_SECONDS)
-                    told = "has come back, and is told that its cluster goes on here: without a leader there, it stops"
-                    self._log(place, logging.WARNING, told)
-                except (UnreachableError, NotCommitted, OutcomeUnknown):
-                    raise
-                except (ReplidictError, ValueError) as error:
-                    self._log(place, logging.ERROR, f"does not stop: {printable(str(error), TEXT_MAX)}")
-                self._log_throttle[place].tick(self._node.engine.clock())
-                self._stopping.wait(TELL_EVERY)
-        finally:
-            self._clients.discard(client)
+        while not self._stopping.is_set:
+            try:
+                client.request(said, DoneAnswer, timeout=REQUEST_SECONDS)
+                told = "has come back, and is told that its cluster goes on here: without a leader there, it stops"
+                self._log(logging.WARNING, told)
+            except (UnreachableError, NotCommitted, OutcomeUnknown):
+                raise
+            except (ReplidictError, ValueError) as error:
+                self._log(logging.ERROR, f"does not stop: {printable(str(error), TEXT_MAX)}")
+            self._log_throttle.tick(self._node.engine.clock())
+            self._stopping.wait(TELL_EVERY)
 
-    def _log(self, place: str, level: int, text: str) -> None:
-        """Log a text about an address, unless it is the same as the last one (rule 3)."""
-        if self._said.get(place) != text:
-            self._said[place] = text
-            about = f"who was at {place} before the quorum was lost"
-            self._log_throttle[place].log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
+    def _log(self, level: int, text: str) -> None:
+        """Log a text about the address, unless it is the same as the last one (rule 3)."""
+        if self._said != text:
+            self._said = text
+            about = f"who was at {self._place} before the quorum was lost"
+            self._log_throttle.log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
+
+
+def supersede_notifiers(
+    node: RaftNode, security: Security, recovered: schema.Recovered | None
+) -> list[SupersedeNotifier]:
+    """Return a notifier for each address that members of the old clusters had. `recovered` is how this node's cluster
+    was recovered, or None if it was not."""
+    old = schema.old_clusters(recovered)
+    for cluster_id in old:
+        security.stretch(cluster_id)  # takes 0.1 s, so derive and cache the key now
+    places = {address for each in old.values() for address in each.members} - {node.engine.address}
+    return [SupersedeNotifier(node, security, place, old) for place in sorted(places)]

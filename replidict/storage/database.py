@@ -14,18 +14,8 @@ from pathlib import Path
 from typing import Literal
 
 from replidict.errors import StorageError
-from replidict.operating_system import BINARY, sync, write_at
-from replidict.storage import schema
-from replidict.storage.directory import (
-    CURE,
-    DISK_CURE,
-    FAILURES,
-    is_damage,
-    make_private,
-    remove,
-    reserve_of,
-    used_bytes,
-)
+from replidict.operating_system import sync
+from replidict.storage import directory, schema
 
 # -- wal check --------------------------------------------------------------------------------------------------------
 #
@@ -97,26 +87,22 @@ def check_wal(file: Path) -> str | None:
             made_of_zeros = not any(header) and not rest_bytes.strip(b"\0")
             return f"the header of {path.name} is damaged" if rest_bytes and not made_of_zeros else None
         frame_bytes = FRAME_HEADER_BYTES + page_bytes
-        number = 0
-        while len(frame := wal.read(frame_bytes)) == frame_bytes:
+        number = bad = 0
+        ended = False  # whether a transaction has ended in the bad frame or after it
+        while len(frame := wal.read(frame_bytes)) >= FRAME_HEADER_BYTES:
             number += 1
-            checksum = _checksum(frame[24:], _checksum(frame[:8], checksum, swap), swap)
-            if frame[8:16] != salts or struct.unpack_from(">2I", frame, 16) != checksum:
-                break
-        else:
-            return None
-        bad, ends, goes_on = number, 0, False
-        while len(frame) == frame_bytes:
+            if not bad and len(frame) == frame_bytes:
+                checksum = _checksum(frame[24:], _checksum(frame[:8], checksum, swap), swap)
+                if frame[8:16] == salts and struct.unpack_from(">2I", frame, 16) == checksum:
+                    continue
+            bad = bad or number
             if frame[8:16] == salts:
-                goes_on = ends > 0
-                if goes_on:
-                    break
-                ends += frame[4:8] != b"\0\0\0\0"
-            frame = wal.read(FRAME_HEADER_BYTES)
-            wal.seek(page_bytes, 1)
-            frame += bytes(page_bytes) if len(frame) == FRAME_HEADER_BYTES else b""
-    if goes_on:
-        return f"{path.name} is damaged in frame {bad}, and transactions that were committed after it can't be read"
+                if ended:
+                    return (
+                        f"{path.name} is damaged in frame {bad}, and transactions that were committed after it can't "
+                        "be read"
+                    )
+                ended = frame[4:8] != bytes(4)
     return None
 
 
@@ -133,19 +119,15 @@ def presize(file: Path, page_bytes: int) -> None:
     This makes commits faster: syncing a file that has grown takes about twice as long, because its new size must be
     written, too. SQLite ignores the zeros after its last frame. If the disk is full, the log stays empty.
     """
-    descriptor = os.open(f"{file}-wal", os.O_WRONLY | BINARY)
-    try:
-        zeros = bytes(_ZEROS)
+    with open(f"{file}-wal", "r+b", buffering=0) as wal:
         try:
-            for position in range(0, log_bytes(page_bytes), len(zeros)):
-                write_at(descriptor, zeros, position)
-            os.fsync(descriptor)
+            for _ in range(0, log_bytes(page_bytes), _ZEROS):
+                wal.write(bytes(_ZEROS))
+            os.fsync(wal.fileno())
         except OSError as error:
-            os.ftruncate(descriptor, 0)
+            wal.truncate(0)
             if error.errno not in _NO_ROOM:
                 raise
-    finally:
-        os.close(descriptor)
 
 
 _ZEROS = 64 * 1024
@@ -198,13 +180,12 @@ DYING = 1.0
 def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Connection:
     """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
     check_outside(file, synced=durability == "fsync" and not is_unsynced(file.parent))
-    with _refusing(file):
+    with _refusing(file), ExitStack() as unless_whole:
         if Path(f"{file}-wal").exists():
             # The write-ahead log may contain a later format version than the database, so check that, too. The
             # connection is read-only, because closing a writable one would change the file.
             with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro", uri=True, timeout=DYING)) as reader:
-                check_version(reader, file)
-    with _refusing(file), ExitStack() as unless_whole:
+                check_format(schema.format_of(reader), file)
         db = sqlite3.connect(f"{file.absolute().as_uri()}?mode=rw&psow=1", uri=True, isolation_level=None,
                              timeout=DYING, check_same_thread=False)  # fmt: skip
         unless_whole.callback(db.close)
@@ -235,7 +216,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
         db.execute(f"PRAGMA journal_size_limit = {log_bytes(page_bytes)}")
         if durability == "fsync" and emptied:
             presize(file, page_bytes)
-            remove(file.parent / UNSYNCED)
+            directory.remove(file.parent / UNSYNCED)
         else:
             (file.parent / UNSYNCED).touch(mode=0o600)
         sync(file.parent)  # so that the new write-ahead log is still in the directory after a power cut
@@ -266,11 +247,12 @@ def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
     if db.execute("PRAGMA auto_vacuum").fetchone()[0]:
         return False
     copy = file.with_name(f"{file.name}.new")
-    free, reserve = reserve_of(file.parent)
-    if free < used_bytes(db) + reserve:
+    directory.remove(copy)  # left behind by a process that was killed
+    free, reserve = directory.reserve_of(file.parent)
+    if free < directory.used_bytes(db) + reserve:
         return False
     try:
-        make_private(copy)
+        directory.make_private(copy)
         db.execute("PRAGMA auto_vacuum = INCREMENTAL")
         try:
             db.execute("VACUUM INTO ?", (str(copy),))
@@ -281,14 +263,14 @@ def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
         copy.replace(file)
         sync(file.parent)
     finally:
-        remove(copy)
+        directory.remove(copy)
     return True
 
 
-def is_unsynced(directory: Path) -> bool:
-    """Whether a power cut may have torn more than the last transaction of this node's write-ahead log (see
-    `UNSYNCED`)."""
-    return (directory / UNSYNCED).exists()
+def is_unsynced(node: Path) -> bool:
+    """Whether a power cut may have torn more than the last transaction of the write-ahead log in this node's
+    directory (see `UNSYNCED`)."""
+    return (node / UNSYNCED).exists()
 
 
 def check_outside(file: Path, *, synced: bool) -> None:
@@ -308,16 +290,11 @@ def check_outside(file: Path, *, synced: bool) -> None:
         version, _, application_id = struct.unpack_from(">3I", header.ljust(100, b"\0"), 60)
         if application_id != schema.APPLICATION_ID:
             raise _refusal(file, "it is a SQLite file of another program")
-        _check_number(version, file)
+        check_format(version, file)
 
 
-def check_version(db: sqlite3.Connection, file: Path) -> None:
-    """Check the format version with SQLite, which also reads the write-ahead log. Raises `StorageError`."""
-    with _refusing(file):
-        _check_number(db.execute("PRAGMA user_version").fetchone()[0], file)
-
-
-def _check_number(version: int, file: Path) -> None:
+def check_format(version: int, file: Path) -> None:
+    """Raise `StorageError` if this release can't read a file of this format."""
     if version > schema.LATEST:
         newer = (
             f"a newer release of replidict wrote it (format {version}, known: up to {schema.LATEST}). Nothing was "
@@ -344,11 +321,11 @@ def check_inside(db: sqlite3.Connection, file: Path) -> None:
 def _refusing(file: Path) -> Iterator[None]:
     try:
         yield
-    except FAILURES as error:
-        if is_damage(error):
+    except directory.FAILURES as error:
+        if directory.is_damage(error):
             raise _refusal(file, f"can't be opened: {error}") from error
-        raise StorageError(f"{file}: can't be opened: {error}. {DISK_CURE}") from error
+        raise StorageError(f"{file}: can't be opened: {error}. {directory.DISK_CURE}") from error
 
 
 def _refusal(file: Path, what: str) -> StorageError:
-    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {CURE}")
+    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {directory.CURE}")

@@ -11,7 +11,7 @@ import sqlite3
 import sys
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -55,13 +55,6 @@ class _Locked:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-
-    def release(self) -> None:
-        """Unlock and close the file. Don't call this in a forked child: it would release its parent's lock."""
-        if self.descriptor >= 0:
-            with suppress(OSError):
-                unlock(self.descriptor)  # closing is not enough: gevent delays it for directories
-            self.close()
 
     def close(self) -> None:
         descriptor, self.descriptor = self.descriptor, -1
@@ -156,9 +149,12 @@ class DirectoryLock:
             self._held.pop().close()
 
     def release(self) -> None:
-        """Release the lock. Idempotent."""
+        """Release the lock. Idempotent. Don't call this in a forked child: it would release its parent's lock."""
         while self._held:
-            self._held.pop().release()
+            file = self._held.pop()
+            with suppress(OSError, ValueError):  # `ValueError` if the descriptor is closed
+                unlock(file.descriptor)  # closing is not enough: gevent delays it for directories
+            file.close()
 
 
 # -- atomic file ------------------------------------------------------------------------------------------------------
@@ -290,10 +286,6 @@ class Forecast:
         )
 
 
-class Damage(Exception):
-    """A row, or a whole file, is damaged. The message says what is wrong."""
-
-
 def in_words(error: BaseException) -> str:
     """Return the message of an error. It begins with the name of the error's class, unless SQLite or the system raised
     the error."""
@@ -338,9 +330,7 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     Raises `OSError` or `sqlite3.Error`.
     """
     free, reserve = reserve_of(file.parent)
-    pages, unused, page_bytes = (
-        db.execute(f"PRAGMA {pragma}").fetchone()[0] for pragma in ("page_count", "freelist_count", "page_size")
-    )
+    pages, unused, page_bytes = count_pages(db)
     growth = max(0, pages * page_bytes - file.stat().st_size)  # how much the file will grow at the next checkpoint
     log = file.with_name(f"{file.name}-wal")
     less, more = sorted((unused * page_bytes, log.stat().st_size if log_reusable and log.exists() else 0))
@@ -348,12 +338,18 @@ def room(db: sqlite3.Connection, file: Path, log_reusable: bool) -> tuple[int, i
     return less + new if less + new <= more else (less + more + new) // 2, reserve
 
 
-def used_bytes(db: sqlite3.Connection, name: str = "main") -> int:
-    """Return how many bytes of a database are in use."""
+def count_pages(db: sqlite3.Connection, name: str = "main") -> tuple[int, int, int]:
+    """Return how many pages a database has, how many of them are free, and the size of a page in bytes."""
     pages, free, size = (
         db.execute(f"PRAGMA {name}.{pragma}").fetchone()[0] for pragma in ("page_count", "freelist_count", "page_size")
     )
-    return int((pages - free) * size)
+    return pages, free, size
+
+
+def used_bytes(db: sqlite3.Connection, name: str = "main") -> int:
+    """Return how many bytes of a database are in use."""
+    pages, free, size = count_pages(db, name)
+    return (pages - free) * size
 
 
 # -- directory --------------------------------------------------------------------------------------------------------
@@ -422,9 +418,17 @@ class Directory:
 
     def __init__(self, path: str | os.PathLike[str], handed_over: Sequence[int] = ()) -> None:
         """Create the directory if necessary, and lock it. If another process is handing its lock over, `handed_over`
-        contains the `lock_descriptors` received from that process. Raises `StorageError`."""
+        contains the descriptors of the lock, received from that process. Raises `StorageError`."""
         check_sqlite()
         self.path = absolute(path)
+        self.file = self.path / FILE_NAME
+        """The path of the node's SQLite file."""
+        self.mark = self.path / "mark"
+        """The path of the file that `HighWaterMark` writes."""
+        self.joining = self.path / "joining"
+        """The path of the file that stores the node's id while the node is joining a cluster."""
+        self.superseded = self.path / SUPERSEDED
+        """The path of the file `SUPERSEDED`."""
         try:
             if self.path.exists() and not self.path.is_dir():
                 raise StorageError(f"{self.path} is not a directory: give the path of a directory for this node alone")
@@ -432,48 +436,15 @@ class Directory:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             for each in new:
                 sync_name(each)
-            self._lock = DirectoryLock(self.path, handed_over)
+            self.lock = DirectoryLock(self.path, handed_over)
         except BlockingIOError as error:
             raise in_use(self.path) from error
         except OSError as error:
             raise StorageError(f"{path}: can't be used as a node's directory: {error}") from error
 
-    @property
-    def file(self) -> Path:
-        """The path of the node's SQLite file."""
-        return self.path / FILE_NAME
-
-    @property
-    def mark(self) -> Path:
-        """The path of the file that `HighWaterMark` writes."""
-        return self.path / "mark"
-
-    @property
-    def joining(self) -> Path:
-        """The path of the file that stores the node's id while the node is joining a cluster."""
-        return self.path / "joining"
-
-    @property
-    def superseded(self) -> Path:
-        """The path of the file `SUPERSEDED`."""
-        return self.path / SUPERSEDED
-
     def close(self) -> None:
         """Release the lock."""
-        self._lock.release()
-
-    @property
-    def lock_descriptors(self) -> list[int]:
-        """The file descriptors that hold the lock, to be sent to another process."""
-        return self._lock.descriptors
-
-    def handed_over(self) -> None:
-        """Forget the lock without releasing it, because another process now holds it."""
-        self._lock.handed_over()
-
-    def check_lock(self) -> None:
-        """Check that no other process uses the directory. Raises `StorageError` if one does."""
-        self._lock.check()
+        self.lock.release()
 
     def new_identity(self) -> str:
         """Return the id for a node that is about to join.
@@ -481,20 +452,15 @@ class Directory:
         It is stored until the node has joined. If the join is interrupted, the next attempt uses the same id, because
         the cluster may already have admitted the node. Raises `StorageError`.
         """
-        reserved = self.joining
         try:
-            try:
-                if _ID.fullmatch(known := reserved.read_bytes()):  # a power cut may have left it half written
-                    return known.decode()
-            except FileNotFoundError:
-                pass
-            node_id = uuid.uuid4().hex
-            write_private(reserved, node_id)
-            sync(reserved)
-            sync(self.path)
-            return node_id
+            known = self.joining.read_bytes() if self.joining.exists() else b""
         except OSError as error:
-            raise StorageError(f"{reserved}: could not be made: {error}") from error
+            raise StorageError(f"{self.joining}: can't be read: {error}") from error
+        if _ID.fullmatch(known):  # an earlier release may have left it half written
+            return known.decode()
+        node_id = uuid.uuid4().hex
+        _write_whole(self.joining, node_id)
+        return node_id
 
     def create_database(
         self, address: str, begin: Callable[[], Beginning], fill: Callable[[sqlite3.Connection], None] | None = None
@@ -609,7 +575,7 @@ def supersede(directory: Path, old: str, new: str, founder: str, at: str) -> str
         f"Its cluster {old} lost its quorum and continues as {new}, founded by {founder} on {at}: to bring this node "
         "back, give it an empty directory and have it join that one."
     )
-    _leave(directory / SUPERSEDED, text)
+    _write_whole(directory / SUPERSEDED, f"{text}\n")
     return text
 
 
@@ -617,21 +583,23 @@ def leave_note(directory: Path, text: str) -> str:
     """Create the file `DIVERGED` with this text, so that the node is never opened again. If the file can't be written,
     returns a sentence that says so, for the end of the node's error message. Otherwise returns an empty string."""
     try:
-        _leave(directory / DIVERGED, text)
+        _write_whole(directory / DIVERGED, f"{text}\n")
     except StorageError as error:
         return f". It must not be started again as it is, but no note could be left that says so: {error}"
     return ""
 
 
-def _leave(note: Path, text: str) -> None:
-    made = note.with_suffix(".new")
+def _write_whole(path: Path, text: str) -> None:
+    """Write a file that is either complete or missing after a crash. Raises `StorageError`."""
+    made = path.with_suffix(".new")
     try:
-        write_private(made, f"{text}\n")
+        make_private(made)
+        made.write_text(text, encoding="utf-8")
         sync(made)
-        made.replace(note)
-        sync(note.parent)
+        made.replace(path)
+        sync(path.parent)
     except OSError as error:
-        raise StorageError(f"{note}: could not be written: {error}") from error
+        raise StorageError(f"{path}: could not be written: {error}") from error
     finally:
         remove(made)
 
@@ -647,14 +615,7 @@ def write_founding_facts(db: sqlite3.Connection, address: str, beginning: Beginn
         "members": beginning.members,
         "pins": schema.Pins({}),
     }
-    put_facts(db, facts)
-
-
-def put_facts(db: sqlite3.Connection, facts: Mapping[str, object]) -> None:
-    """Write these facts to the table `fact`, each under its name."""
-    for name, fact in facts.items():
-        data = msgspec.msgpack.encode(fact)
-        db.execute(schema.PUT_FACT, (name, data, schema.fact_crc(name, data)))
+    schema.put_facts(db, facts)
 
 
 def private(path: str, flags: int) -> int:
@@ -666,9 +627,3 @@ def make_private(path: Path) -> None:
     """Create an empty file that only its owner can read or write. An existing file is replaced."""
     path.unlink(missing_ok=True)
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-
-
-def write_private(path: Path, text: str) -> None:
-    """Write text to a new file that only its owner can read or write. An existing file is replaced."""
-    make_private(path)
-    path.write_text(text, encoding="utf-8")

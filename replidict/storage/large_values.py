@@ -4,67 +4,22 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing
-from typing import NamedTuple, Protocol, TypeAlias
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeAlias
 
 from replidict.machine import commands as cmd
 from replidict.machine.outcomes import Changes
-from replidict.protocol.peer_messages import Entry
-from replidict.storage.schema import FileFormat, LogStart, has_large, put
+from replidict.storage.log import ENTRY_BITS, LAST_ENTRY, CachedLog, LogRow, ids
+from replidict.storage.schema import FileFormat, has_large, put
 
 # -- rows with large values -------------------------------------------------------------------------------------------
 #
-# Reads rows of the log and of the state table. Large values are stored separately, and are put back into the rows here.
+# Reads rows of the state table. Large values are stored separately, and are put back into the rows here, as `log_rows`
+# does for the log.
 
-
-LogRow: TypeAlias = tuple[int, int, bytes, int, int]
-"""(index, term, command, committed, crc)"""
 
 StateRow: TypeAlias = tuple[int, bytes, bytes, int, int]
 """(position, key, value, revision, crc)"""
-
-ENTRY_BITS = 16
-"""The id of a large value is the index of its log entry, shifted left by this many bits, plus the value's number within
-that entry."""
-
-LAST_ENTRY = (1 << 63 - ENTRY_BITS) - 1
-"""The highest log index that fits into the id of a large value."""
-
-_MOST = (1 << 63) - 1
-
-_LOG = "SELECT idx, term, command, committed, crc FROM log WHERE idx BETWEEN ? AND ? ORDER BY idx"
-_VALUES = "SELECT id, at, value FROM large_value WHERE id BETWEEN ? AND ? ORDER BY id"
-
-
-def log_rows(
-    db: sqlite3.Connection, file_format: int, first: int = -_MOST, last: int = _MOST
-) -> sqlite3.Cursor | Generator[LogRow]:
-    """Return the log's rows with the indexes from `first` to `last`, in order. Close the result if you don't read all
-    rows."""
-    rows = db.execute(_LOG, (first, last))
-    return _whole(rows, db.execute(_VALUES, ids(first, last))) if has_large(file_format) else rows
-
-
-def _whole(rows: sqlite3.Cursor, values: sqlite3.Cursor) -> Generator[LogRow]:
-    with closing(rows), closing(values):
-        waiting = next(values, None)
-        for row in rows:
-            index, command, parts, start = row[0], row[2], list[bytes](), 0
-            while waiting is not None and waiting[0] >> ENTRY_BITS <= index:
-                of, at, value = waiting
-                if of >> ENTRY_BITS == index:
-                    parts += command[start:at], value
-                    start = at
-                waiting = next(values, None)
-            if parts:
-                row = row[0], row[1], b"".join((*parts, command[start:])), row[3], row[4]
-            yield row
-
-
-def ids(first: int, last: int = LAST_ENTRY) -> tuple[int, int]:
-    """Return the lowest and the highest possible id of a large value in the log entries from `first` to `last`."""
-    return max(0, min(first, LAST_ENTRY)) << ENTRY_BITS, (min(last, LAST_ENTRY) + 1 << ENTRY_BITS) - 1
 
 
 def state_rows(file_format: int, database: str = "main") -> str:
@@ -114,24 +69,11 @@ class _Value(NamedTuple):
     length: int
 
 
-class RecentEntries(Protocol):
-    """The part of `CachedLog`'s interface that `LargeValues` uses."""
-
-    @property
-    def start(self) -> LogStart:
-        """The index and term of the entry just before the first one in the log."""
-
-    def remembered(self, index: int) -> Entry | None:
-        """Return an entry if it is in memory, or None if it is only on disk."""
-
-
 class LargeValues:
     """The tables `large_value` and `large_state`. They are used only by the node's thread, and changed only as part of
     the caller's transactions."""
 
-    def __init__(
-        self, connection: sqlite3.Connection, file_format: FileFormat, log: RecentEntries, applied: int
-    ) -> None:
+    def __init__(self, connection: sqlite3.Connection, file_format: FileFormat, log: CachedLog, applied: int) -> None:
         """`applied` is the index of the last entry that the state table includes."""
         self._db = connection
         self._format = file_format
@@ -191,6 +133,8 @@ class LargeValues:
 
     def delete_from(self, index: int) -> None:
         """Delete the large values of the log entries from `index` on, because these entries were truncated."""
+        if not self._format.has_large:
+            return
         first = ids(index)[0]
         self._db.execute("DELETE FROM large_value WHERE id >= ?", (first,))
         while self.waiting and self.waiting[-1].id >= first:
@@ -267,6 +211,19 @@ def values(command: cmd.Command) -> Iterator[bytes]:
     if isinstance(command, cmd.Batch):
         for operation in command.operations:
             yield from stored_by(operation)
+
+
+def stores_value(operation: cmd.Operation | cmd.Write) -> bool:
+    """Whether an operation may store a value, and is therefore refused while the disk is full. That includes
+    increments, which create keys, although the sum is not part of the command."""
+    match operation:
+        case cmd.Increment():
+            return True
+        case cmd.Transact():
+            return any(map(stores_value, operation.writes))
+        case cmd.Fenced():
+            return stores_value(operation.operation)
+    return next(stored_by(operation), None) is not None
 
 
 def stored_by(operation: cmd.Operation | cmd.Write) -> Iterator[bytes]:

@@ -1,18 +1,17 @@
-"""Keeps the Raft log in SQLite, with the most recent entries also in memory, and deletes old entries."""
+"""Keeps the Raft log in SQLite, with the most recent entries also in memory."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import closing
 from itertools import islice
+from typing import TypeAlias
 
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import large_values, schema
-from replidict.storage.directory import Damage
-from replidict.storage.large_values import LargeValues, LogRow, log_rows
-from replidict.storage.schema import FileFormat, LogStart, put
-from replidict.version import LEVEL
+from replidict.storage import schema
+from replidict.storage.schema import Damage, LogStart, checked, has_large, log_crc
 
 # -- cached log -------------------------------------------------------------------------------------------------------
 #
@@ -48,13 +47,18 @@ class CachedLog:
         """`sizes` has the length of each command on disk, and `tail` has the most recent entries, which are kept in
         memory. `read(first, last, max_bytes)` reads entries from the table. It returns at least one, even if that is
         longer than `max_bytes`."""
+        self.deleted_entries = 0
+        self._read = read
+        self.reset(start, sizes, tail)
+
+    def reset(self, start: LogStart, sizes: list[int], tail: list[Entry]) -> None:
+        """Replace the log with entries that are already on disk. After installing a snapshot, there are none (figure
+        13, rule 7)."""
         self.start = start
         self.last_index = self.durable_index = start.index + len(sizes)
         self.appended: list[Entry] = []  # not yet on disk
-        self.longest = self.appended_bytes = 0  # the largest entry's size and the total size of `appended`, in bytes
+        self.appended_bytes = 0
         self.cut_from: int | None = None  # if set, rows from this index on must be deleted before `appended` is written
-        self.deleted_entries = 0
-        self._read = read
         self._memory = tail
         self._memory_bytes = sum(len(e.command) + OVERHEAD for e in tail)
         self._sizes: deque[int] = deque(size + OVERHEAD for size in sizes)
@@ -97,15 +101,7 @@ class CachedLog:
         first = self._memory[0].index if self._memory else last + 1
         if index < first:
             return self._read(index, min(first, index + ROWS_AT_ONCE) - 1, max_bytes)
-        found: list[Entry] = []
-        size = 0
-        for position in range(index - first, len(self._memory)):
-            entry = self._memory[position]
-            size += len(entry.command) + OVERHEAD
-            if found and size > max_bytes:
-                break
-            found.append(entry)
-        return found
+        return _fitting(map(self._memory.__getitem__, range(index - first, len(self._memory))), max_bytes)
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries to the log."""
@@ -119,8 +115,6 @@ class CachedLog:
             self._memory_bytes += size
             self.bytes += size
             self.appended_bytes += size
-            if size > self.longest:
-                self.longest = size
 
     def truncate(self, index: int) -> None:
         """Delete the entries from `index` on, which conflict with the leader's (figure 2, AppendEntries rule 3)."""
@@ -140,10 +134,9 @@ class CachedLog:
         memory."""
         self.durable_index = self.last_index
         self.appended.clear()
-        self.longest = self.appended_bytes = 0
+        self.appended_bytes = 0
         self.cut_from = None
-        if self._memory_bytes > MEMORY_BYTES:
-            self.release_memory(applied_index)
+        self.release_memory(applied_index)
 
     def excess(self, retain: int, retain_bytes: int, most: int) -> int:
         """Return how many of the oldest entries must be deleted so that at most `retain` entries and `retain_bytes`
@@ -163,44 +156,75 @@ class CachedLog:
         for _ in range(index - self.start.index):
             self.bytes -= self._sizes.popleft()
         self.start = LogStart(index, term)
-        self._forget_up_to(index)
-
-    def reset(self, index: int, term: int) -> None:
-        """Discard the whole log after installing a snapshot that includes everything up to `index` (figure 13, rule
-        7)."""
-        self.start = LogStart(index, term)
-        self._memory.clear()
-        self._sizes.clear()
-        self.appended.clear()
-        self.longest = self.appended_bytes = 0
-        self.cut_from = None
-        self.bytes = self._memory_bytes = 0
-        self.last_index = self.durable_index = index
+        self._forget(index, 0)
 
     def release_memory(self, applied_index: int) -> None:
         """If the entries in memory take too much space, drop the oldest applied ones. When a lagging follower needs
         them, they are read from SQLite."""
-        if self._memory_bytes <= MEMORY_BYTES or not self._memory:
-            return
-        excess, last = 0, min(applied_index, self.durable_index)
-        for entry in self._memory:
-            if entry.index > last or self._memory_bytes - excess <= MEMORY_BYTES // 2:
-                break
-            excess += len(entry.command) + OVERHEAD
-            last_released = entry.index
-        if excess:
-            self._forget_up_to(last_released)
+        if self._memory_bytes > MEMORY_BYTES:
+            self._forget(min(applied_index, self.durable_index), MEMORY_BYTES // 2)
 
-    def _forget_up_to(self, index: int) -> None:
-        if self._memory and self._memory[0].index <= index:
-            count = min(index - self._memory[0].index + 1, len(self._memory))
-            self._memory_bytes -= sum(len(e.command) + OVERHEAD for e in self._memory[:count])
-            del self._memory[:count]
+    def _forget(self, last: int, enough: int) -> None:
+        """Drop entries up to `last` from memory, the oldest first, until the others take at most `enough` bytes."""
+        count = 0
+        for entry in self._memory:
+            if entry.index > last or self._memory_bytes <= enough:
+                break
+            self._memory_bytes -= len(entry.command) + OVERHEAD
+            count += 1
+        del self._memory[:count]
 
 
 # -- log table --------------------------------------------------------------------------------------------------------
 #
-# Writes log entries to their table and reads them back.
+# Reads log entries from their table. Large values are stored separately, and are put back into the rows here (see
+# `LargeValues`).
+
+
+LogRow: TypeAlias = tuple[int, int, bytes, int, int]
+"""(index, term, command, committed, crc)"""
+
+ENTRY_BITS = 16
+"""The id of a large value is the index of its log entry, shifted left by this many bits, plus the value's number within
+that entry."""
+
+LAST_ENTRY = (1 << 63 - ENTRY_BITS) - 1
+"""The highest log index that fits into the id of a large value."""
+
+_MOST = (1 << 63) - 1
+
+_LOG = "SELECT idx, term, command, committed, crc FROM log WHERE idx BETWEEN ? AND ? ORDER BY idx"
+_VALUES = "SELECT id, at, value FROM large_value WHERE id BETWEEN ? AND ? ORDER BY id"
+
+
+def log_rows(
+    db: sqlite3.Connection, file_format: int, first: int = -_MOST, last: int = _MOST
+) -> sqlite3.Cursor | Generator[LogRow]:
+    """Return the log's rows with the indexes from `first` to `last`, in order. Close the result if you don't read all
+    rows."""
+    rows = db.execute(_LOG, (first, last))
+    return _whole(rows, db.execute(_VALUES, ids(first, last))) if has_large(file_format) else rows
+
+
+def _whole(rows: sqlite3.Cursor, values: sqlite3.Cursor) -> Generator[LogRow]:
+    with closing(rows), closing(values):
+        waiting = next(values, None)
+        for row in rows:
+            index, command, parts, start = row[0], row[2], list[bytes](), 0
+            while waiting is not None and waiting[0] >> ENTRY_BITS <= index:
+                of, at, value = waiting
+                if of >> ENTRY_BITS == index:
+                    parts += command[start:at], value
+                    start = at
+                waiting = next(values, None)
+            if parts:
+                row = row[0], row[1], b"".join((*parts, command[start:])), row[3], row[4]
+            yield row
+
+
+def ids(first: int, last: int = LAST_ENTRY) -> tuple[int, int]:
+    """Return the lowest and the highest possible id of a large value in the log entries from `first` to `last`."""
+    return max(0, min(first, LAST_ENTRY)) << ENTRY_BITS, (min(last, LAST_ENTRY) + 1 << ENTRY_BITS) - 1
 
 
 def load_log(
@@ -217,11 +241,9 @@ def load_log(
     committed = 0
     expected = start.index + 1
     last_term = start.term
-    for index, term, command, known, crc in log_rows(db, file_format):
+    for index, term, command, known in checked(log_rows(db, file_format), log_crc, "log entry {}"):
         if index != expected:
             raise Damage(f"log entry {expected} is missing (the next one is {index})")
-        if crc != schema.log_crc(index, term, command, known):
-            raise Damage(f"the checksum of log entry {index} is wrong")
         if term < last_term:
             raise Damage(f"log entry {index} has term {term}, below its predecessor's {last_term}")
         last_term = term
@@ -238,44 +260,28 @@ def load_log(
 def read_entries(db: sqlite3.Connection, file_format: int, first: int, last: int, max_bytes: int) -> list[Entry]:
     """Return the entries from `first` to `last`, or as many of them as fit into `max_bytes`. At least one is returned,
     even if it is larger. Raises `Damage` if none is found or a checksum is wrong."""
-    found: list[Entry] = []
-    size = 0
-    rows = log_rows(db, file_format, first, last)
-    for index, term, command, committed, crc in rows:
-        if crc != schema.log_crc(index, term, command, committed):
-            raise Damage(f"the checksum of log entry {index} is wrong")
-        size += len(command)
-        if found and size > max_bytes:
-            break
-        found.append(Entry(index, term, command))
-    rows.close()
+    with closing(checked(log_rows(db, file_format, first, last), log_crc, "log entry {}")) as rows:
+        found = _fitting((Entry(index, term, command) for index, term, command, _ in rows), max_bytes)
     if not found:
         raise Damage(f"log entry {first} is missing")
     return found
 
 
-def write(
-    db: sqlite3.Connection, log: CachedLog, large: LargeValues, file_format: FileFormat, commit_index: int
-) -> None:
-    """Delete truncated entries from the table and insert new ones, in the caller's transaction."""
-    if log.cut_from is not None:
-        db.execute("DELETE FROM log WHERE idx >= ?", (log.cut_from,))
-        if file_format.has_large:
-            large.delete_from(log.cut_from)
-    if log.appended:
-        crc, rows = schema.log_crc, list[LogRow]()
-        for e in log.appended:
-            rows.append((e.index, e.term, e.command, commit_index, crc(e.index, e.term, e.command, commit_index)))
-        if log.longest > large_values.LARGE_BYTES:
-            rows = large.store_apart(rows)
-        put(db, *schema.PUT_LOG, rows)
-        if file_format.level < LEVEL:
-            file_format.upgrade_for(log.appended)
+def _fitting(entries: Iterable[Entry], max_bytes: int) -> list[Entry]:
+    """Return the first of these entries: as many as fit into `max_bytes`, but at least one if there are any."""
+    found: list[Entry] = []
+    size = 0
+    for entry in entries:
+        size += len(entry.command) + OVERHEAD
+        if found and size > max_bytes:
+            break
+        found.append(entry)
+    return found
 
 
 # -- compaction -------------------------------------------------------------------------------------------------------
 #
-# Deletes old log entries (Raft, section 7) once they are in the state table and followers rarely need them.
+# Limits for `Store`, which deletes old log entries (Raft, section 7).
 
 
 COMPACT_STEP = 20_000
@@ -284,31 +290,4 @@ meanwhile. Deleting less would let the log grow, because many writers can add th
 table."""
 
 LOG_RETAIN_BYTES = 64 * 1024 * 1024
-"""`compact` normally keeps at most this many bytes of log entries."""
-
-
-def compact(
-    db: sqlite3.Connection,
-    log: CachedLog,
-    large: LargeValues,
-    applied: int,
-    retain: int,
-    keep_after: Iterable[int],
-    retain_bytes: int | None = None,
-) -> bool:
-    """Delete old entries in the caller's transaction. Returns whether any were deleted.
-
-    Entries after `applied` are never deleted, because the state table does not include them yet. Entries after the
-    lowest index in `keep_after` are never deleted either. About `retain` entries are kept, or fewer if these take more
-    than `retain_bytes` bytes (None means `LOG_RETAIN_BYTES`).
-    """
-    excess = log.excess(retain, LOG_RETAIN_BYTES if retain_bytes is None else retain_bytes, COMPACT_STEP)
-    last = min(applied, log.start.index + excess, log.durable_index, *keep_after)
-    if last <= log.start.index:
-        return False
-    term = log.term_at(last)
-    assert term is not None
-    db.execute("DELETE FROM log WHERE idx <= ?", (last,))
-    large.compact(last)
-    log.compact(last, term)
-    return True
+"""A node normally keeps at most this many bytes of log entries."""

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
@@ -22,24 +21,12 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
 from replidict.operating_system import lock
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import schema
-from replidict.storage.database import check_inside, check_outside, check_version, connect, is_unsynced
-from replidict.storage.directory import (
-    DIVERGED,
-    FAILURES,
-    FILE_NAME,
-    SUPERSEDED,
-    Directory,
-    check_sqlite,
-    in_use,
-    put_facts,
-    read_note,
-    remove,
-    supersede,
-)
+from replidict.storage import directory, schema
+from replidict.storage.database import check_format, check_inside, check_outside, connect, is_unsynced
+from replidict.storage.directory import FILE_NAME, Directory, read_note
 from replidict.storage.high_water_mark import HighWaterMark
-from replidict.storage.large_values import log_rows
-from replidict.storage.store import RECOVERED, Store
+from replidict.storage.log import log_rows
+from replidict.storage.store import Store
 
 # -- inspection -------------------------------------------------------------------------------------------------------
 #
@@ -129,11 +116,10 @@ def locked(path: Path) -> Iterator[None]:
     except OSError as error:
         raise StorageError(f"{path}: can't be read: {error}") from error
     try:
-        lock(descriptor, shared=True)
-    except OSError as error:
-        os.close(descriptor)
-        raise in_use(path) from error
-    try:
+        try:
+            lock(descriptor, shared=True)
+        except OSError as error:
+            raise directory.in_use(path) from error
         yield
     finally:
         os.close(descriptor)
@@ -141,7 +127,7 @@ def locked(path: Path) -> Iterator[None]:
 
 def check_is_node(path: Path) -> None:
     """Raise `StorageError` if this directory contains no node, or if this Python's SQLite is too old to read it."""
-    check_sqlite()
+    directory.check_sqlite()
     if not path.is_dir():
         raise StorageError(f"{path}: there is no such directory")
     if not (path / FILE_NAME).exists():
@@ -154,7 +140,7 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     The caller must hold the directory's lock. Raises `StorageError` if nothing can be read.
     """
     check_is_node(path)
-    file, note, diverged = path / FILE_NAME, path / SUPERSEDED, path / DIVERGED
+    file, note, diverged = path / FILE_NAME, path / directory.SUPERSEDED, path / directory.DIVERGED
     try:
         damage = None
         try:
@@ -163,8 +149,13 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             damage = str(error)
         sizes = [each.stat().st_size if each.exists() else 0 for each in (file, _wal(file))]
         written = max(each.stat().st_mtime for each in (file, _wal(file), path / "mark") if each.exists())
-        with _unchanged(path) as (db, mark):
-            facts = _facts(db)
+        with ExitStack() as ends:
+            mark = None
+            if (path / "mark").exists():
+                mark = HighWaterMark(path / "mark", os.O_RDONLY)
+                ends.callback(mark.close)
+            db = ends.enter_context(closing(sqlite3.connect(_readable(file, ends), uri=True, isolation_level=None)))
+            facts = schema.read_facts(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
                 number = schema.FIRST
@@ -175,31 +166,19 @@ def inspect(path: Path, last: int = 0) -> Inspected:
             machine = StateMachine(DEFAULT_CODEC)
             damage = damage or _damage(db, file, mark, machine)
             damage = damage or (read_note(diverged) if diverged.exists() else None)
-    except (KeyError, *FAILURES) as error:
+    except (KeyError, *directory.FAILURES) as error:
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
         path, facts["identity"], facts["vote"], facts["applied"], (settled, *between)[-1], settled, between,
         first, last_index, last_term, committed, entries,
         written, sizes[0], sizes[1], level, machine.digested[1] or None, damage,
         read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
-        facts.get(RECOVERED),
+        facts.get("recovered"),
     )  # fmt: skip
 
 
 def _wal(file: Path) -> Path:
     return Path(f"{file}-wal")
-
-
-@contextmanager
-def _unchanged(path: Path) -> Iterator[tuple[sqlite3.Connection, HighWaterMark | None]]:
-    """Open a node's file and its high-water mark without changing them. The mark is None if its file is missing."""
-    with ExitStack() as ends:
-        file = _readable(path / FILE_NAME, ends)
-        mark = None
-        if (path / "mark").exists():
-            mark = HighWaterMark(path / "mark", os.O_RDONLY)
-            ends.callback(mark.close)
-        yield ends.enter_context(closing(sqlite3.connect(file, uri=True, isolation_level=None))), mark
 
 
 def _readable(file: Path, ends: ExitStack) -> str:
@@ -209,7 +188,7 @@ def _readable(file: Path, ends: ExitStack) -> str:
     if not _wal(file).exists():
         return f"{uri}?immutable=1"
     if not os.path.lexists(shm):
-        ends.callback(remove, shm)
+        ends.callback(directory.remove, shm)
     try:
         with closing(sqlite3.connect(f"{uri}?mode=ro", uri=True)) as db:
             db.execute("PRAGMA schema_version").fetchone()
@@ -227,21 +206,6 @@ def _readable(file: Path, ends: ExitStack) -> str:
             "that has room for it"
         ) from error
     return copied.as_uri()
-
-
-_KINDS: dict[str, Any] = {
-    "identity": schema.Identity,
-    "vote": schema.Vote,
-    "applied": schema.Applied,
-    "log_start": schema.LogStart,
-    "members": schema.Members,
-    RECOVERED: schema.Recovered,
-}
-
-
-def _facts(db: sqlite3.Connection) -> dict[str, Any]:
-    rows = db.execute("SELECT name, data FROM fact NOT INDEXED").fetchall()
-    return {name: msgspec.msgpack.decode(data, type=_KINDS[name]) for name, data in rows if name in _KINDS}
 
 
 def _log(
@@ -285,7 +249,7 @@ def _level(db: sqlite3.Connection, committed: int) -> int:
 
 def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, machine: StateMachine) -> str | None:
     try:
-        check_version(db, file)
+        check_format(schema.format_of(db), file)
         check_inside(db, file)
         store = Store(db, file.absolute().as_uri(), log_retain=0, mark=mark)
         store.load_into(machine)
@@ -311,12 +275,15 @@ def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, mach
 #    accept each other as peers.
 # 3. All entries in the log are kept and count as committed, because any of them may have been acknowledged. Two entries
 #    are added. One makes this node the only member, in a new term. The other raises the last lock token far above all
-#    known ones. The revision is raised, too, but only when the node starts (`Store.skip_revisions`).
+#    known ones. The revision is raised, too, but only when the node starts (`Store.skip_revisions`). Until then, the
+#    changes get ordinary revisions. If an entry was not committed, the lost nodes may have given its revision to
+#    another change.
 # 4. First, the other disks are marked as superseded, so that their nodes can't be opened any more. Then the chosen disk
 #    is changed in one transaction. If the command crashes between these steps, it can be repeated.
 # 5. The high-water mark stays as it is: a later term and a longer log don't contradict it.
-# 6. The command says that nothing was lost only if that is certain. If it has the disks of a majority of the voters,
-#    the most advanced of these disks has every committed entry. But the command can't always tell which configuration
+# 6. The command says that nothing was lost only if that is certain, except that a disk may be an older copy: if the
+#    high-water mark was copied, too, nothing shows that. If the command has the disks of a majority of the voters, the
+#    most advanced of these disks has every committed entry. But the command can't always tell which configuration
 #    was the last committed one, so it needs the disks of a majority for each configuration that may have been the last.
 #    There can't be a later committed configuration that is on none of these disks: members change one at a time, so any
 #    majority of one configuration has a node in common with any majority of the next (thesis 4.1). A voter's disk
@@ -325,17 +292,12 @@ def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, mach
 #    needs to know to tell the old members to stop.
 
 
-_PUT = "INSERT INTO log(idx, term, command, committed, crc) VALUES (?, ?, ?, ?, ?)"
-
-
 @dataclass(frozen=True)
 class Survivors:
     """The remaining disks of a cluster: the chosen one and the others."""
 
     chosen: Inspected
     others: Sequence[Inspected]
-    directories: Sequence[Directory]
-    """The locked directories of all these disks, starting with the chosen one."""
 
     @property
     def furthest(self) -> Inspected:
@@ -355,7 +317,7 @@ class Survivors:
 
     @property
     def certain(self) -> bool:
-        """Whether it is certain that no acknowledged write is lost (rule 6)."""
+        """Whether it is certain that no acknowledged write is lost, unless a disk is an older copy (rule 6)."""
         return all(2 * here > voters for here, voters in self._here())
 
     @property
@@ -431,20 +393,20 @@ class Survivors:
         index = self.chosen.members.index
         recovered = schema.Recovered(old.cluster_id, today, certain, old.node_id, old.address, index, members, before)
         # If the recovery fails, the other disks must not stay superseded by a cluster that doesn't exist.
-        with ExitStack() as if_it_fails:
-            for directory, node in zip(self.directories[1:], self.others, strict=True):
+        with ExitStack() as undo:
+            for node in self.others:
                 if node.superseded is None:
-                    if_it_fails.callback(remove, directory.superseded)
+                    undo.callback(directory.remove, node.path / directory.SUPERSEDED)
                 try:
-                    supersede(directory.path, old.cluster_id, new.cluster_id, new.address, today)
+                    directory.supersede(node.path, old.cluster_id, new.cluster_id, new.address, today)
                 except StorageError as error:
                     raise StorageError(f"{error}. Nothing was recovered") from error
-            self._rewrite(new, recovered)
-            if_it_fails.pop_all()
+            self._rewrite(new, recovered, undo)
         return new
 
-    def _rewrite(self, new: schema.Identity, recovered: schema.Recovered) -> None:
-        chosen, directory = self.chosen, self.directories[0]
+    def _rewrite(self, new: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
+        """Write the new cluster to the chosen disk. `undo` does not run once the new cluster may exist."""
+        chosen, file = self.chosen, self.chosen.path / FILE_NAME
         index, term = chosen.last_index + 1, max(chosen.vote.term, chosen.last_term) + 1
         alone = cmd.Configuration([new.address], [], {new.address: new.node_id})
         added = [cmd.encode(alone)]
@@ -454,19 +416,26 @@ class Survivors:
             "members": schema.Members(index, alone.voters, [], alone.node_ids),
             "pins": schema.Pins({}),
         }
-        with closing(connect(directory.file, "fsync")) as db:
+        with closing(connect(file, "fsync")) as db:
             try:
                 db.execute("BEGIN IMMEDIATE")
                 if schema.format_of(db) > schema.FIRST:  # level 1 has neither locks nor `Tick`
                     added.append(cmd.encode(cmd.Tick(0, schema.later_number(0))))
                 last = chosen.last_index + len(added)
-                for at, command in enumerate(added, index):
-                    db.execute(_PUT, (at, term, command, last, schema.log_crc(at, term, command, last)))
-                put_facts(db, facts | {RECOVERED: msgspec.structs.replace(recovered, last_index=last)})
-                db.execute("COMMIT")
+                rows = [
+                    (at, term, each, last, schema.log_crc(at, term, each, last)) for at, each in enumerate(added, index)
+                ]
+                schema.put(db, *schema.PUT_LOG, rows)
+                schema.put_facts(db, facts | {"recovered": msgspec.structs.replace(recovered, last_index=last)})
+                kept = undo.pop_all()
+                try:
+                    db.execute("COMMIT")
+                except sqlite3.Error:
+                    kept.close()
+                    raise
             except sqlite3.Error as error:
                 raise StorageError(
-                    f"{directory.file}: could not be recovered, and is as it was: {error}. Make sure the disk has "
+                    f"{file}: could not be recovered, and is as it was: {error}. Make sure the disk has "
                     "space and is healthy, then do it again"
                 ) from error
 
@@ -488,6 +457,7 @@ def survivors(chosen: Path, others: Sequence[Path]) -> Iterator[Survivors]:
         if any(path.samefile(other) for other in paths[:number]):
             raise ValueError(f"{path} is named twice")
     with ExitStack() as locks:
-        directories = [locks.enter_context(closing(Directory(path))) for path in paths]
+        for path in paths:
+            locks.enter_context(closing(Directory(path)))
         first, *rest = [inspect(path) for path in paths]
-        yield Survivors(first, rest, directories)
+        yield Survivors(first, rest)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import sqlite3
 import struct
 import time
-import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import closing
 from functools import cache
 from itertools import chain
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -112,7 +113,8 @@ class Recovered(msgspec.Struct, frozen=True, array_like=True):
     """The time of the recovery (ISO 8601, UTC)."""
 
     certain: bool
-    """Whether it is certain that neither this recovery nor an earlier one has lost an acknowledged write."""
+    """Whether it is certain that neither this recovery nor an earlier one has lost an acknowledged write, unless a disk
+    was an older copy."""
 
     node_id: str
     """The founder's id in the old cluster."""
@@ -131,6 +133,15 @@ class Recovered(msgspec.Struct, frozen=True, array_like=True):
 
     last_index: int = 0
     """The index of the last log entry that the recovery itself wrote."""
+
+
+def old_clusters(recovered: Recovered | None) -> dict[str, Recovered]:
+    """Return the recoveries that led to a cluster, by the id of the old cluster. `recovered` is the last one."""
+    found = {}
+    while recovered is not None:
+        found[recovered.cluster_id] = recovered
+        recovered = recovered.before
+    return found
 
 
 def is_founder_alone(address: str, index: int, members: Iterable[str], recovered: Recovered | None) -> bool:
@@ -161,22 +172,74 @@ _NUMBER, _THREE_NUMBERS = struct.Struct("<q").pack, struct.Struct("<3q").pack
 
 def log_crc(index: int, term: int, command: bytes, committed: int) -> int:
     """Checksum of a row of `log`. `committed` is the commit index when the entry was written."""
-    return zlib.crc32(command, zlib.crc32(_THREE_NUMBERS(index, term, committed)))
+    return crc32(command, crc32(_THREE_NUMBERS(index, term, committed)))
 
 
 def state_crc(position: int, key: bytes, value: bytes, revision: int) -> int:
     """Checksum of a row of `state`."""
-    return zlib.crc32(value, zlib.crc32(key, zlib.crc32(_THREE_NUMBERS(position, revision, len(key)))))
+    return crc32(value, crc32(_THREE_NUMBERS(position, revision, len(key)) + key))
 
 
 def session_crc(number: int, data: bytes) -> int:
     """Checksum of a row of `session`."""
-    return zlib.crc32(data, zlib.crc32(_NUMBER(number)))
+    return crc32(data, crc32(_NUMBER(number)))
 
 
 def fact_crc(name: str, data: bytes) -> int:
     """Checksum of a row of `fact`, or of `kept`."""
-    return zlib.crc32(data, zlib.crc32(name.encode()))
+    return crc32(data, crc32(name.encode()))
+
+
+class Damage(Exception):
+    """A row, or a whole file, is damaged. The message says what is wrong."""
+
+
+def checked(rows: sqlite3.Cursor | Generator[Any], crc_of: Callable[..., int], what: str) -> Generator[Any]:
+    """Yield rows without their last column, which is the checksum of the others. Raises `Damage` if it is wrong. `what`
+    says which row it is, with `{}` for the first column."""
+    with closing(rows):  # an error's traceback would keep the cursor alive, and the file open
+        for row in rows:
+            content = row[:-1]
+            if row[-1] != crc_of(*content):
+                raise Damage(f"the checksum of {what.format(content[0])} is wrong")
+            yield content
+
+
+FACTS: dict[str, Any] = {
+    "identity": Identity,
+    "vote": Vote,
+    "applied": Applied,
+    "log_start": LogStart,
+    "members": Members,
+    "pins": Pins,
+    "origin": Origin,
+    "recovered": Recovered,
+}
+"""The rows that `fact` may have, and their types. Only a backup has an `origin`, and only the founder of a recovered
+cluster has `recovered` (see `offline`)."""
+
+
+def fact_rows(db: sqlite3.Connection) -> Generator[tuple[str, bytes]]:
+    """Yield the name and the content of each row of `fact`. Raises `Damage` if a checksum is wrong."""
+    # Scan the table instead of its index: if the index is damaged, a fact could seem to be missing.
+    return checked(db.execute("SELECT name, data, crc FROM fact NOT INDEXED"), fact_crc, "{!r}")
+
+
+def read_facts(rows: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
+    """Decode these rows of `fact`. Returns the facts by name."""
+    return {name: msgspec.msgpack.decode(data, type=FACTS[name]) for name, data in rows if name in FACTS}
+
+
+def put_facts(db: sqlite3.Connection, facts: Mapping[str, object]) -> None:
+    """Write these facts to the table `fact`, each under its name."""
+    for name, fact in facts.items():
+        data = msgspec.msgpack.encode(fact)
+        db.execute(PUT_FACT, (name, data, fact_crc(name, data)))
+
+
+def put_kept(db: sqlite3.Connection, rows: Mapping[str, bytes]) -> None:
+    """Write these rows to the table `kept`, each under its name."""
+    put(db, *PUT_KEPT, [(name, data, fact_crc(name, data)) for name, data in rows.items()])
 
 
 PUT_LOG = ("INSERT INTO log(idx, term, command, committed, crc) VALUES", "")
@@ -249,11 +312,6 @@ class FileFormat:
         """Whether the file has the tables for large values."""
 
     @property
-    def added(self) -> list[str]:
-        """The tables that the file has in addition to those of format 1."""
-        return [*(["kept"] if self.keeps else []), *(["large_value", "large_state"] if self.has_large else [])]
-
-    @property
     def keeps(self) -> bool:
         """Whether the file has a table `kept`."""
         return has_kept(self.number)
@@ -301,6 +359,12 @@ def has_kept(number: int) -> bool:
 def has_large(number: int) -> bool:
     """Whether files of this format have the tables for large values."""
     return number >= 3 and number % 2 == 1
+
+
+def state_tables(number: int) -> list[str]:
+    """Return the names of the tables that contain the state in files of this format."""
+    large = ["large_value", "large_state"] if has_large(number) else []
+    return ["state", "session", *(["kept"] if has_kept(number) else []), *large]
 
 
 def level_of(number: int) -> int:

@@ -38,11 +38,12 @@ import msgspec
 from replidict.errors import EncodingError, brief
 from replidict.logging_thread import Logger
 from replidict.machine.equality import place
-from replidict.machine.outcomes import Changes, Session
+from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
 from replidict.storage.directory import CURE, Forecast, leave_note
-from replidict.storage.large_values import log_rows, state_rows
+from replidict.storage.log import log_rows
+from replidict.storage.state_table import kept_rows, key_rows, session_rows
 from replidict.storage.store import Store
 
 logger = Logger(__name__)
@@ -141,17 +142,13 @@ class Scrubber:
             )
         self._db.execute("PRAGMA shrink_memory")  # empty the cache, so that the piece is read from the file
         while self._size < PIECE_BYTES and self._clock() <= self._until:
-            if self._parts[self._part]():
+            if self._parts[self._part](self._db):
                 self._begin((self._part + 1) % len(self._parts))
                 if self._part == 0:
                     return True
         return False
 
-    def _read(self, sql: str, *parameters: object) -> tuple[list[Any], bool]:
-        assert self._db is not None
-        return self._take(self._db.execute(sql, parameters))
-
-    def _take(self, rows: sqlite3.Cursor | Generator[Any]) -> tuple[list[Any], bool]:
+    def _take(self, rows: Generator[Any]) -> tuple[list[Any], bool]:
         """Read rows until the piece is full. Returns the rows, and whether the end of the table was reached."""
         taken: list[Any] = []
         with closing(rows):
@@ -167,15 +164,6 @@ class Scrubber:
         text = f"{what} is not what this node has in memory, though its checksum is right"
         note = f"{self._store.name}: {text}. One of the two has changed: {CURE}"
         raise self._store.broken(text + leave_note(self._directory, note))
-
-    def _must(self, right: bool, what: str) -> None:
-        if not right:
-            raise self._store.broken(f"the checksum of {what} is wrong")
-
-    def _must_be(self, expected: int | None, what: str) -> None:
-        """Raise an error if the number of rows that were read is wrong (rule 3)."""
-        if None not in (self._count, expected) and self._count != expected:
-            raise self._store.broken(f"it should hold {expected} {what}, but has {self._count}")
 
     def _follow(self, changes: Changes) -> None:
         """Correct the count if these changes remove rows that were already read."""
@@ -198,27 +186,23 @@ class Scrubber:
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 
-    def _facts(self) -> bool:
-        store = self._store
-        assert self._db is not None
-        for name, data, crc in self._db.execute("SELECT name, data, crc FROM fact NOT INDEXED").fetchall():
-            self._size += ROW_BYTES + len(data)
-            self._must(crc == schema.fact_crc(name, data), repr(name))
-            if name == "applied" and msgspec.msgpack.decode(data, type=schema.Applied) != store.applied:
-                self._differs("'applied'")
+    def _facts(self, db: sqlite3.Connection) -> bool:
+        rows = list(schema.fact_rows(db))
+        self._size += sum(ROW_BYTES + len(data) for _, data in rows)
+        if schema.read_facts(rows).get("applied") != self._store.applied:
+            self._differs("'applied'")
         return True
 
-    def _log(self) -> bool:
+    def _log(self, db: sqlite3.Connection) -> bool:
         log = self._store.log
         self._bound = self._bound or log.durable_index
         last = min(self._bound, log.durable_index)
         after = max(self._after or 0, log.start.index)
-        assert self._db is not None
-        rows, all_read = self._take(log_rows(self._db, self._store.format.number, after + 1, last))
-        for index, term, command, committed, crc in rows:
+        found = log_rows(db, self._store.format.number, after + 1, last)
+        rows, all_read = self._take(schema.checked(found, schema.log_crc, "log entry {}"))
+        for index, term, command, _ in rows:
             if index != after + 1:
                 break
-            self._must(crc == schema.log_crc(index, term, command, committed), f"log entry {index}")
             known = log.remembered(index)
             if known is not None and (known.term, known.command) != (term, command):
                 self._differs(f"log entry {index}")
@@ -228,15 +212,12 @@ class Scrubber:
         self._after = after
         return all_read
 
-    def _state(self) -> bool:
-        applied, items, crc_of = self._store.applied, self._machine.items, schema.state_crc
+    def _state(self, db: sqlite3.Connection) -> bool:
+        applied, items = self._store.applied, self._machine.items
         self._bound = self._bound or applied.next_position
         removed: set[int] | None = None
-        rows, all_read = self._read(
-            f"{state_rows(self._store.format.number)} WHERE s.position > ? ORDER BY s.position", self._after or 0
-        )
-        for position, key, value, revision, crc in rows:
-            self._must(crc == crc_of(position, key, value, revision), f"state row {position}")
+        rows, all_read = self._take(key_rows(db, self._after or 0))
+        for position, key, value, revision in rows:
             try:
                 item = items.get(place(key))
             except EncodingError:
@@ -252,45 +233,34 @@ class Scrubber:
                 )
             if not right:
                 self._differs(f"state row {position}, of the key {brief(key)},")
-        self._note_read(rows)
-        if all_read:
-            self._must_be(applied.rows, "keys")
-        return all_read or self._after >= self._bound
+        return self._counted(rows, all_read, applied.rows, "keys") or self._after >= self._bound
 
-    def _note_read(self, rows: list[Any]) -> None:
+    def _counted(self, rows: list[Any], all_read: bool, expected: int | None, what: str) -> bool:
+        """Count these rows. At the end of the table, raise an error if their number is wrong (rule 3). Returns
+        `all_read`."""
         if rows:
             self._after = rows[-1][0]
             if self._count is not None:
                 self._count += len(rows)
-
-    def _sessions(self) -> bool:
-        sessions, changed = self._machine.sessions, self._changed(lambda changes: changes.sessions)
-        rows, all_read = self._read(
-            "SELECT number, data, crc FROM session WHERE number > ? ORDER BY number", self._after or 0
-        )
-        for number, data, crc in rows:
-            self._must(crc == schema.session_crc(number, data), f"session {number}")
-            known = sessions.get(number)
-            if number not in changed and _pack(msgspec.msgpack.decode(data, type=Session)) != _pack(known):
-                self._differs(f"session {number}")
-        self._note_read(rows)
-        if all_read:
-            self._must_be(self._store.applied.sessions, "sessions")
+        if all_read and None not in (self._count, expected) and self._count != expected:
+            raise self._store.broken(f"it should hold {expected} {what}, but has {self._count}")
         return all_read
 
-    def _kept(self) -> bool:
-        if not self._store.format.keeps:
-            return True
+    def _sessions(self, db: sqlite3.Connection) -> bool:
+        sessions, changed = self._machine.sessions, self._changed(lambda changes: changes.sessions)
+        rows, all_read = self._take(session_rows(db, self._after or 0))
+        for number, session in rows:
+            if number not in changed and _pack(session) != _pack(sessions.get(number)):
+                self._differs(f"session {number}")
+        return self._counted(rows, all_read, self._store.applied.sessions, "sessions")
+
+    def _kept(self, db: sqlite3.Connection) -> bool:
         kept, changed = self._machine.kept, self._changed(lambda changes: changes.kept)
-        rows, all_read = self._read("SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name", self._after or "")
-        for name, data, crc in rows:
-            self._must(crc == schema.fact_crc(name, data), f"the row {name!r} of `kept`")
+        rows, all_read = self._take(kept_rows(db, self._after or ""))
+        for name, data in rows:
             if name not in changed and kept.get(name) != data:
                 self._differs(f"the row {name!r} of `kept`")
-        self._note_read(rows)
-        if all_read:
-            self._must_be(self._store.applied.kept, "rows of other state")
-        return all_read
+        return self._counted(rows, all_read, self._store.applied.kept, "rows of other state")
 
 
 SHRINK_EVERY = 2.0
@@ -304,7 +274,7 @@ SHRINK_PAGES = 256
 """At most this many pages are removed from the file in one step. At least this many free pages always stay in
 the file."""
 
-BESIDE_WRITES, IDLE = (0.004, 0.02), (0.01, 0.5)
+BESIDE_WRITES, IDLE = (0.004, 0.01), (0.01, 0.5)
 """Limits for removing pages. `BESIDE_WRITES` applies while there are writes, and `IDLE` while there are none. The first
 number of each is how long one step may take, in seconds, not counting the sync at its end. The second is the largest
 share of the thread's time that all steps together may take."""

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -20,31 +20,9 @@ from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
 from replidict.machine.queues import Series
 from replidict.storage import directory, schema
-from replidict.storage.directory import (
-    FILE_NAME,
-    Beginning,
-    Damage,
-    Directory,
-    check_sqlite,
-    make_private,
-    put_facts,
-    remove,
-)
+from replidict.storage.directory import FILE_NAME, Beginning, Directory, check_sqlite, make_private, remove
 from replidict.storage.large_values import state_rows
-from replidict.storage.schema import (
-    APPLICATION_ID,
-    FIRST,
-    LATEST,
-    PUT_FACT,
-    Applied,
-    FileFormat,
-    Members,
-    Origin,
-    fact_crc,
-    format_of,
-    has_kept,
-    has_large,
-)
+from replidict.storage.schema import Applied, Damage, Origin, format_of, has_kept, has_large, put_facts
 from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows
 from replidict.version import LEVEL
 
@@ -122,9 +100,7 @@ def check_source(uri: str, name: str) -> None:
     try:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             db.execute("BEGIN")
-            (data,) = db.execute("SELECT data FROM fact WHERE name = 'applied'").fetchone()
-            applied = msgspec.msgpack.decode(data, type=Applied)
-            check_rows(db, applied, nothing)
+            check_rows(db, schema.read_facts(schema.fact_rows(db))["applied"], nothing)
     except (Damage, *directory.FAILURES) as error:
         if isinstance(error, Damage) or directory.is_damage(error):
             raise StorageError(
@@ -143,17 +119,18 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
         # Nobody reads the file before it is complete, so SQLite needs no journal.
         db.execute("PRAGMA journal_mode = OFF")
         db.execute("PRAGMA synchronous = OFF")
-        db.execute(f"PRAGMA application_id = {APPLICATION_ID}")
+        db.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read
         number = format_of(db, "source")
-        db.execute(f"PRAGMA user_version = {number - has_large(number)}")
+        without_large = number - has_large(number)
+        db.execute(f"PRAGMA user_version = {without_large}")
         # Create only the tables that the source has. Otherwise, two snapshots of the same state might not be identical
         # byte for byte.
-        tables = ["state", "session", *(["kept"] if has_kept(number) else [])]
+        tables = schema.state_tables(without_large)
         laid_out = f"name IN ('fact', {', '.join(map(repr, tables))})"
-        schema = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {laid_out} ORDER BY name"
-        for (sql,) in db.execute(schema).fetchall():
+        definitions = f"SELECT sql FROM source.sqlite_schema WHERE type = 'table' AND {laid_out} ORDER BY name"
+        for (sql,) in db.execute(definitions).fetchall():
             db.execute(sql)
         average = directory.used_bytes(db, "source") // (
             1 + db.execute("SELECT count(*) FROM source.state").fetchone()[0]
@@ -165,8 +142,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
                 db.execute(f"INSERT INTO {table} {rows}")
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
             if origin is not None:
-                data = msgspec.msgpack.encode(origin)
-                db.execute(PUT_FACT, ("origin", data, fact_crc("origin", data)))
+                put_facts(db, {"origin": origin})
             db.execute("COMMIT")
 
 
@@ -196,56 +172,43 @@ def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator
 
 def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
     """Read and check a whole snapshot. Raises `StorageError` if the file is damaged or is not a snapshot."""
-    sha256 = hashlib.sha256()
     try:
         with path.open("rb") as file:
-            size = 0
-            while piece := file.read(1 << 20):
-                size += len(piece)
-                sha256.update(piece)
+            sha256 = hashlib.file_digest(file, "sha256").digest()
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)) as db:
             number = format_of(db)
             with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
                 facts = _check_form(db, path, number)
-            applied = msgspec.msgpack.decode(facts["applied"], type=Applied)
-            msgspec.msgpack.decode(facts["members"], type=Members)
-            origin = msgspec.msgpack.decode(facts["origin"], type=Origin) if "origin" in facts else None
+            applied: Applied = facts["applied"]
             check_rows(db, applied, look_up)
     except Damage as error:
-        raise _damaged(path, str(error)) from error
+        raise StorageError(f"{path}: damaged: {error}") from error
     except directory.FAILURES as error:
         raise StorageError(f"{path}: not a usable snapshot: {error}") from error
     return Snapshot(
-        path, applied.index, applied.term, size, sha256.digest(), applied.revision, applied.rows, number, origin
+        path, applied.index, applied.term, path.stat().st_size, sha256, applied.revision, applied.rows, number,
+        facts.get("origin"),
     )  # fmt: skip
 
 
-def _damaged(path: Path, what: str) -> StorageError:
-    return StorageError(f"{path}: damaged: {what}")
-
-
-def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, bytes]:
+def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, Any]:
     (application_id,) = db.execute("PRAGMA application_id").fetchone()
-    if application_id != APPLICATION_ID:
+    if application_id != schema.APPLICATION_ID:
         raise StorageError(f"{path}: not a snapshot: it is empty, or a SQLite file of another program")
     if db.execute("SELECT count(*) FROM sqlite_schema WHERE name = 'log'").fetchone()[0]:
         raise StorageError(
             f"{path}: not a backup, but the file that a node works with: open the node's directory, or make a new "
             "cluster of it with `replidict recover`"
         )
-    if not FIRST <= number <= LATEST or has_large(number):
+    if not schema.FIRST <= number <= schema.LATEST or has_large(number):
         raise StorageError(
             f"{path}: not a snapshot of a format that is known here: another release wrote it (format {number}). "
             "Upgrade replidict"
         )
     (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
     if verdict != "ok":
-        raise _damaged(path, verdict)
-    facts = {}
-    for name, data, crc in db.execute("SELECT name, data, crc FROM fact NOT INDEXED"):
-        if crc != fact_crc(name, data):
-            raise _damaged(path, f"the checksum of {name!r} is wrong")
-        facts[name] = data
+        raise Damage(verdict)
+    facts = schema.read_facts(schema.fact_rows(db))
     if not facts.keys() >= {"applied", "members"}:
         raise StorageError(f"{path}: not a snapshot: it holds the facts {sorted(facts)}")
     return facts
@@ -298,17 +261,13 @@ def restore(backup: Path, path: Path, address: str) -> None:
     def fill(db: sqlite3.Connection) -> None:
         db.execute("ATTACH ? AS backup", (f"{backup.absolute().as_uri()}?mode=ro",))
         db.execute("BEGIN")
-        FileFormat(db).upgrade_to(LEVEL)  # when the node starts, it would do this anyway, because it is the only member
+        schema.FileFormat(db).upgrade_to(LEVEL)  # the node would do this at its start, because it is the only member
         db.execute("INSERT INTO state SELECT * FROM backup.state")
         if has_kept(held.format):
             db.execute("INSERT INTO kept SELECT * FROM backup.kept")
-        _skip_tokens(db)
-        _skip_entries(db)
-        (data,) = db.execute("SELECT data FROM backup.fact WHERE name = 'applied'").fetchone()
-        (kept,) = db.execute("SELECT count(*) FROM kept").fetchone()
-        applied = msgspec.msgpack.decode(data, type=schema.Applied)
+        applied = schema.read_facts(db.execute("SELECT name, data FROM backup.fact"))["applied"]
         revision = schema.later_number(applied.revision)
-        applied = msgspec.structs.replace(applied, revision=revision, sessions=0, digest=b"", kept=kept)
+        applied = msgspec.structs.replace(applied, revision=revision, sessions=0, digest=b"", kept=_skip_numbers(db))
         put_facts(db, {
             "applied": applied,
             "log_start": schema.LogStart(applied.index, applied.term),
@@ -317,33 +276,30 @@ def restore(backup: Path, path: Path, address: str) -> None:
         db.execute("COMMIT")
 
     new = not path.exists()
-    directory = Directory(path)
+    target = Directory(path)
     try:
-        made = directory.create_database(address, lambda: Beginning(uuid.uuid4().hex, node_id, members), fill)
+        made = target.create_database(address, lambda: Beginning(uuid.uuid4().hex, node_id, members), fill)
     except BaseException:
         if new:
             shutil.rmtree(path, ignore_errors=True)
         raise
     finally:
-        directory.close()
+        target.close()
     if not made:
         _refuse_a_node(path)
 
 
-def _skip_tokens(db: sqlite3.Connection) -> None:
-    """Make new lock tokens begin far above those in the backup (rule 5)."""
-    row = db.execute("SELECT data FROM kept WHERE name = 'token'").fetchone()
-    data = msgspec.msgpack.encode(schema.later_number(0 if row is None else msgspec.msgpack.decode(row[0], type=int)))
-    crc = schema.fact_crc("token", data)
-    db.execute("INSERT OR REPLACE INTO kept(name, data, crc) VALUES ('token', ?, ?)", (data, crc))
-
-
-def _skip_entries(db: sqlite3.Connection) -> None:
-    """Skip the entry numbers that the old cluster may have assigned in each stream and queue since the backup
-    (rule 5)."""
-    for name, data in db.execute("SELECT name, data FROM kept WHERE name LIKE 'series:%'").fetchall():
-        data = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())
-        db.execute("UPDATE kept SET data = ?, crc = ? WHERE name = ?", (data, schema.fact_crc(name, data), name))
+def _skip_numbers(db: sqlite3.Connection) -> int:
+    """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns how many rows `kept`
+    then has."""
+    kept = dict(kept_rows(db))
+    token = msgspec.msgpack.decode(kept["token"], type=int) if "token" in kept else 0
+    changed = {"token": msgspec.msgpack.encode(schema.later_number(token))}
+    for name, data in kept.items():
+        if name.startswith("series:"):
+            changed[name] = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())
+    schema.put_kept(db, changed)
+    return len(kept | changed)
 
 
 def _refuse_a_node(path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 
 import msgspec
@@ -13,9 +13,8 @@ from replidict.errors import EncodingError
 from replidict.machine.outcomes import Changes, Session
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
-from replidict.storage.directory import Damage
 from replidict.storage.large_values import LargeValues, state_rows
-from replidict.storage.schema import FileFormat, put
+from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put, session_crc, state_crc
 
 # -- dict table -------------------------------------------------------------------------------------------------------
 #
@@ -72,7 +71,7 @@ class StateTable:
         self._format = file_format
         self._large = large
         self._gathered: deque[tuple[int, Changes]] = deque()  # (term, changes), as given to `gather`
-        self._rows = self._bytes = 0  # number of changed rows in `_gathered`, and their size in bytes
+        self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
         self._enough = GATHER_ROWS
         self._taken = 0  # how many elements of `_gathered` the current transaction includes
         self.due = False
@@ -95,21 +94,21 @@ class StateTable:
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
         self._enough = GATHER_ROWS_AGAIN if rewritten and changes.keys <= GATHER_ROWS else GATHER_ROWS
         self._rows += rows
-        self._bytes += size
+        self.bytes_behind += size
         self._look()
 
     def _look(self) -> None:
         self.due = (
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._enough
-            or self._bytes >= GATHER_BYTES
+            or self.bytes_behind >= GATHER_BYTES
             or (self._rows > 0 and self._large.waiting_bytes >= GATHER_BYTES)
         )
 
     def clear(self) -> None:
         """Forget all changes, because a snapshot has replaced the tables."""
         self._gathered.clear()
-        self._rows = self._bytes = self._taken = 0
+        self._rows = self.bytes_behind = self._taken = 0
         self.due = False
 
     @property
@@ -117,24 +116,19 @@ class StateTable:
         """Whether there are changes that are not in the tables yet."""
         return bool(self._gathered)
 
-    @property
-    def bytes_behind(self) -> int:
-        """The size of the changes that are not in the tables yet, in bytes."""
-        return self._bytes
-
     def written(self) -> None:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
         for _ in range(self._taken):
             _, changes = self._gathered.popleft()
             self._rows -= len(changes.rows)
-            self._bytes -= changes.bytes
+            self.bytes_behind -= changes.bytes
         self._taken = 0
         self._look()
 
     def write_small_step(self) -> schema.Applied:
         """As part of the caller's transaction, write some of the oldest changes, and at least as many as have gathered
         beyond the limits. Returns the tables' new `Applied`."""
-        return self._move(self._rows - self._enough, self._bytes - GATHER_BYTES, digested=False)
+        return self._move(self._rows - self._enough, self.bytes_behind - GATHER_BYTES, digested=False)
 
     def write_large_step(self) -> schema.Applied:
         """As part of the caller's transaction, write many of the oldest changes. Returns the tables' new `Applied`."""
@@ -149,7 +143,7 @@ class StateTable:
         """
         keys = self._gathered[-1][1].keys
         # Estimate the table's size from the average size of the changed rows.
-        whole = keys <= GATHER_ROWS and keys * self._bytes <= WHOLE_BYTES * self._rows
+        whole = keys <= GATHER_ROWS and keys * self.bytes_behind <= WHOLE_BYTES * self._rows
         term, first = self._gathered[0]
         changes = msgspec.structs.replace(first, rows=[*first.rows], sessions={**first.sessions}, kept={**first.kept})
         taken = 1
@@ -194,7 +188,9 @@ class StateTable:
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
         if changes.kept:
-            self._write_kept(changes)
+            self._format.upgrade_to(2)
+            put(db, *schema.DELETE_KEPT, [(name,) for name, data in changes.kept.items() if data is None])
+            schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
 
     def _delete(self, positions: list[int]) -> None:
         """Delete the rows at these positions. If all keys with a prefix were deleted, their positions are often
@@ -206,13 +202,6 @@ class StateTable:
                 self._db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
             else:
                 put(self._db, *schema.DELETE_STATE, [(position,) for position in part])
-
-    def _write_kept(self, changes: Changes) -> None:
-        db, crc = self._db, schema.fact_crc
-        self._format.upgrade_to(2)
-        put(db, *schema.DELETE_KEPT, [(name,) for name, data in changes.kept.items() if data is None])
-        rows = [(name, data, crc(name, data)) for name, data in changes.kept.items() if data is not None]
-        put(db, *schema.PUT_KEPT, rows)
 
 
 # -- loading ----------------------------------------------------------------------------------------------------------
@@ -252,31 +241,23 @@ def compare(applied: schema.Applied, keys: int, sessions: int, kept: int, digest
         )
 
 
-def key_rows(db: sqlite3.Connection) -> Iterator[tuple[int, bytes, bytes, int]]:
-    """Yield the position, key, value and revision of each key. Like the functions below, this raises `Damage` if a
-    checksum is wrong."""
-    crc_of = schema.state_crc
-    # Don't keep the cursor in a variable: an error's traceback would keep it alive, and the file open.
-    for position, key, value, revision, crc in db.execute(f"{state_rows(schema.format_of(db))} ORDER BY s.position"):
-        if crc != crc_of(position, key, value, revision):
-            raise Damage(f"the checksum of state row {position} is wrong")
-        yield position, key, value, revision
+def key_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, bytes, bytes, int]]:
+    """Yield the position, key, value and revision of each key, in order. `after` is the position after which to begin.
+    Like the functions below, this raises `Damage` if a checksum is wrong."""
+    select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
+    return checked(db.execute(select, (after,)), state_crc, "state row {}")
 
 
-def session_rows(db: sqlite3.Connection) -> Iterator[tuple[int, Session]]:
-    """Yield the number of each session, and the session itself."""
-    for number, data, crc in db.execute("SELECT number, data, crc FROM session"):
-        if crc != schema.session_crc(number, data):
-            raise Damage(f"the checksum of session {number} is wrong")
+def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, Session]]:
+    """Yield the number of each session, and the session itself, in order."""
+    select = "SELECT number, data, crc FROM session WHERE number > ? ORDER BY number"
+    for number, data in checked(db.execute(select, (after,)), session_crc, "session {}"):
         yield number, msgspec.msgpack.decode(data, type=Session)
 
 
-def kept_rows(db: sqlite3.Connection) -> Iterator[tuple[str, bytes]]:
-    """Yield the name and the content of each row of `kept`. Yields nothing if the file has format 1, which has no such
-    table."""
-    if not schema.has_kept(schema.format_of(db)):
-        return
-    for name, data, crc in db.execute("SELECT name, data, crc FROM kept"):
-        if crc != schema.fact_crc(name, data):
-            raise Damage(f"the checksum of the row {name!r} of `kept` is wrong")
-        yield name, data
+def kept_rows(db: sqlite3.Connection, after: str = "") -> Generator[tuple[str, bytes]]:
+    """Yield the name and the content of each row of `kept`, in order. Yields nothing if the file has format 1, which
+    has no such table."""
+    if schema.has_kept(schema.format_of(db)):
+        select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
+        yield from checked(db.execute(select, (after,)), fact_crc, "the row {!r} of `kept`")

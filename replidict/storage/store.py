@@ -16,7 +16,7 @@ Rules:
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -29,17 +29,11 @@ from replidict.protocol.peer_messages import Entry
 from replidict.storage import directory, log, schema
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
-from replidict.storage.log import compact
-from replidict.storage.schema import FileFormat, has_kept, level_of
+from replidict.storage.schema import FileFormat, level_of, log_crc, put
 from replidict.storage.state_table import StateTable, load_state
+from replidict.version import LEVEL
 
 logger = Logger(__name__)
-
-FACTS = {"identity", "vote", "applied", "log_start", "members", "pins"}
-RECOVERED = "recovered"
-"""The name of a row in `fact` that only the founder of a recovered cluster has (see `offline`)."""
-
-_pack = msgspec.msgpack.encode
 
 
 class Store:
@@ -71,7 +65,8 @@ class Store:
         self._mark = mark
         self._failed: StorageError | None = None
         self._interrupted = StorageError(f"{self.name}: a write was interrupted. This node has stopped")
-        self._dirty = False
+        self.term_pending = False
+        """Whether the term, the vote or the configuration has changed and is not on disk yet."""
         self._file = file
         self._unmeasured = float("inf")
         """How many bytes may be written before the free space is measured again. Negative if part of the reserve is in
@@ -85,16 +80,19 @@ class Store:
         log's file from its beginning."""
         with self.errors("read"):
             self.format = FileFormat(connection)
-            facts = self._read_facts()
-            self.identity = msgspec.msgpack.decode(facts["identity"], type=schema.Identity)
-            self._vote = msgspec.msgpack.decode(facts["vote"], type=schema.Vote)
-            self.applied = msgspec.msgpack.decode(facts["applied"], type=schema.Applied)
-            self._members = msgspec.msgpack.decode(facts["members"], type=schema.Members)
-            self._pins = msgspec.msgpack.decode(facts["pins"], type=schema.Pins).node_ids
-            start = msgspec.msgpack.decode(facts["log_start"], type=schema.LogStart)
-            self.recovered = msgspec.msgpack.decode(facts.get(RECOVERED, b"\xc0"), type=schema.Recovered | None)
+            facts = schema.read_facts(schema.fact_rows(connection))
+            if missing := schema.FACTS.keys() - {"origin", "recovered"} - facts.keys():
+                raise self.broken(f"it lacks the facts {sorted(missing)}")
+            self.identity: schema.Identity = facts["identity"]
+            self._vote: schema.Vote = facts["vote"]
+            self.applied: schema.Applied = facts["applied"]
+            self.members: schema.Members = facts["members"]
+            """The most recent configuration that is known to be committed."""
+            self.pins: dict[str, str] = facts["pins"].node_ids
+            """The node ids of the members that this node has seen so far, by address."""
+            self.recovered: schema.Recovered | None = facts.get("recovered")
             self.log, self.committed = log.load_log(
-                connection, self.format.number, start, self.applied.index, self._read_log
+                connection, self.format.number, facts["log_start"], self.applied.index, self._read_log
             )
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
@@ -114,17 +112,6 @@ class Store:
             raise self.broken(f"entry {self.committed} was committed, but the log ends at {self.log.last_index}")
 
     # -- reading --------------------------------------------------------------------------------------------------
-
-    def _read_facts(self) -> dict[str, bytes]:
-        facts = {}
-        # Scan the table instead of its index: if the index is damaged, a fact could seem to be missing.
-        for name, data, crc in self._db.execute("SELECT name, data, crc FROM fact NOT INDEXED"):
-            if crc != schema.fact_crc(name, data):
-                raise self.broken(f"the checksum of {name!r} is wrong")
-            facts[name] = data
-        if missing := FACTS - facts.keys():
-            raise self.broken(f"it lacks the facts {sorted(missing)}")
-        return facts
 
     def _read_log(self, first: int, last: int, max_bytes: int) -> list[Entry]:
         with self.errors("read"):
@@ -147,41 +134,31 @@ class Store:
         """The address that this node voted for in the current term (figure 2, `votedFor`)."""
         return self._vote.voted_for
 
-    @property
-    def members(self) -> schema.Members:
-        """The most recent configuration that is known to be committed."""
-        return self._members
-
     def set_vote(self, term: int, voted_for: str | None) -> None:
         """Set the term and the vote. The next `commit` writes them."""
         if (term, voted_for) != (self._vote.term, self._vote.voted_for):
             assert term >= self._vote.term, "the term never goes back"
             self._vote = schema.Vote(term, voted_for, self._vote.cuts)
-            self._dirty = True
+            self.term_pending = True
 
     def set_members(self, members: schema.Members) -> None:
         """Set the configuration, which must be committed. The next `commit` writes it."""
-        self._members = members
+        self.members = members
         # Forget the ids of removed members, because a node that joins later at the same address has another id.
         listed = {*members.voters, *members.learners}
-        self._pins = {address: node_id for address, node_id in self._pins.items() if address in listed}
-        self._dirty = True
-
-    @property
-    def pins(self) -> Mapping[str, str]:
-        """The node ids of the members that this node has seen so far, by address."""
-        return self._pins
+        self.pins = {address: node_id for address, node_id in self.pins.items() if address in listed}
+        self.term_pending = True
 
     def pin(self, address: str, node_id: str) -> str | None:
         """Store the id of the node at an address. Returns an error text if another node was seen there before."""
-        known = self._pins.get(address)
+        known = self.pins.get(address)
         if known == node_id:
             return None
         if known is not None:
             return schema.another_node(address, known, node_id)
-        self._pins[address] = node_id
+        self.pins[address] = node_id
         with self.errors("write"), self._transaction():
-            self._put_fact("pins", schema.Pins(self._pins))
+            self._put_facts(pins=schema.Pins(self.pins))
         return None
 
     # -- writing --------------------------------------------------------------------------------------------------
@@ -189,12 +166,7 @@ class Store:
     @property
     def pending(self) -> bool:
         """Whether there are changes that must be on disk before messages about them are sent."""
-        return self._dirty or bool(self.log.appended) or self.log.cut_from is not None
-
-    @property
-    def term_pending(self) -> bool:
-        """Whether the term, the vote or the configuration has changed and is not on disk yet."""
-        return self._dirty
+        return self.term_pending or bool(self.log.appended) or self.log.cut_from is not None
 
     def commit(self, commit_index: int = 0) -> None:
         """Write all pending changes in one transaction, and return once they are on disk. Raises `StorageError`.
@@ -203,24 +175,31 @@ class Store:
         """
         if self._failed is not None:
             raise self._failed
-        if not (self.log.appended or self._dirty or self.log.cut_from is not None):  # `pending`, without a call
+        if not (self.log.appended or self.term_pending or self.log.cut_from is not None):  # `pending`, without a call
             return
         try:
-            if self.log.cut_from is not None:
-                self._count_cut()
             db = self._db
             db.execute("BEGIN IMMEDIATE")
-            log.write(db, self.log, self.large, self.format, commit_index)
-            if self._dirty:
-                self._put_fact("vote", self._vote)
-                self._put_fact("members", self._members)
-                self._put_fact("pins", schema.Pins(self._pins))
+            if self.log.cut_from is not None:
+                db.execute("DELETE FROM log WHERE idx >= ?", (self.log.cut_from,))
+                self.large.delete_from(self.log.cut_from)
+                self._count_cut()
+            if self.log.appended:
+                rows = [
+                    (e.index, e.term, e.command, commit_index, log_crc(e.index, e.term, e.command, commit_index))
+                    for e in self.log.appended
+                ]
+                put(db, *schema.PUT_LOG, self.large.store_apart(rows))
+                if self.format.level < LEVEL:
+                    self.format.upgrade_for(self.log.appended)
+            if self.term_pending:
+                self._put_facts(vote=self._vote, members=self.members, pins=schema.Pins(self.pins))
             db.execute("COMMIT")
             self.commits += 1
             # The entries are written twice: to the log, and later to the state table.
             self._unmeasured -= directory.COMMIT_BYTES + 2 * self.log.appended_bytes
             self.log.written(self.applied.index)
-            self._dirty = False
+            self.term_pending = False
             if self._mark is not None:
                 self._mark.note(self._vote, self.log.durable_index)
         except BaseException as error:
@@ -242,7 +221,7 @@ class Store:
 
     def _count_cut(self) -> None:
         self._vote = msgspec.structs.replace(self._vote, cuts=self._vote.cuts + 1)
-        self._dirty = True
+        self.term_pending = True
 
     def note_applied(self, index: int) -> None:
         """Record in the high-water mark how far this node has applied its log. This is read when the node starts after
@@ -257,34 +236,28 @@ class Store:
         # configuration, a restarted node no longer looks for it in the log.
         self.commit()
         while self.table.behind:
-            self._follow()
+            with self.errors("write"):
+                with self._transaction():
+                    self._move_on(self.table.write_large_step())
+                self.table.written()
 
-    def skip_revisions(self, machine: StateMachine) -> None:
-        """If this node has just founded a recovered cluster, raise the revision far above all known ones. Call this
-        when the node has applied its whole log.
+    def skip_revisions(self, machine: StateMachine) -> bool:
+        """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
+        True. Call this when the node has applied its whole log.
 
         This also deletes the whole log, so that each node that joins gets a snapshot. If a new node applied the log
         entries instead, its revisions would differ from this node's.
         """
         recovered = self.recovered
         if recovered is None or recovered.last_index != self.log.last_index or not len(self.log):
-            return
+            return False
         self.flush()
         revision = schema.later_number(machine.revision)
-        last = self.log.last_index
         with self.errors("write"), self._transaction():
-            self._db.execute("DELETE FROM log")
-            self.large.compact(last)
-            self.log.compact(last, self.applied.term)
-            self._put_fact("log_start", self.log.start)
+            self._delete_entries(self.log.last_index)
             self._move_on(msgspec.structs.replace(self.applied, revision=revision, digest=b""))
         machine.skip_to(revision)
-
-    def _follow(self) -> None:
-        with self.errors("write"):
-            with self._transaction():
-                self._move_on(self.table.write_large_step())
-            self.table.written()
+        return True
 
     # -- room on the disk -------------------------------------------------------------------------------------------
 
@@ -333,10 +306,7 @@ class Store:
     def pages(self) -> tuple[int, int]:
         """Return how many pages the database has, and how many are free. Raises `StorageError`."""
         with self.errors("read"):
-            pages, free = (
-                self._db.execute(f"PRAGMA {each}").fetchone()[0] for each in ("page_count", "freelist_count")
-            )
-            return pages, free
+            return directory.count_pages(self._db)[:2]
 
     def shorten(self, pages: int, until: Callable[[], bool]) -> int:
         """Remove up to `pages` free pages from the database, but stop early when `until` returns True. Returns how many
@@ -349,18 +319,36 @@ class Store:
         return pages
 
     def _compact(self, retain_bytes: int | None = None) -> bool:
-        applied, wanted = self.applied.index, self.wanted_after.values()
-        if compacted := compact(self._db, self.log, self.large, applied, self.log_retain, wanted, retain_bytes):
-            self._put_fact("log_start", self.log.start)
-        return compacted
+        """Delete old log entries (Raft, section 7) in the caller's transaction. Returns whether any were deleted.
+
+        Entries that the state table does not include yet are never deleted, and neither are those after the lowest
+        index in `wanted_after`. About `log_retain` entries are kept, or fewer if these take more than `retain_bytes`
+        bytes (None means `LOG_RETAIN_BYTES`).
+        """
+        most_bytes = log.LOG_RETAIN_BYTES if retain_bytes is None else retain_bytes
+        excess = self.log.excess(self.log_retain, most_bytes, log.COMPACT_STEP)
+        wanted = self.wanted_after.values()
+        last = min(self.applied.index, self.log.start.index + excess, self.log.durable_index, *wanted)
+        if last > self.log.start.index:
+            self._delete_entries(last)
+            return True
+        return False
+
+    def _delete_entries(self, last: int) -> None:
+        """Delete the log entries up to `last` in the caller's transaction."""
+        term = self.log.term_at(last)
+        assert term is not None
+        self._db.execute("DELETE FROM log WHERE idx <= ?", (last,))
+        self.large.compact(last)
+        self.log.compact(last, term)
+        self._put_facts(log_start=self.log.start)
 
     def _move_on(self, applied: schema.Applied) -> None:
         self.applied = applied
-        self._put_fact("applied", applied)
+        self._put_facts(applied=applied)
 
-    def _put_fact(self, name: str, fact: object) -> None:
-        data = _pack(fact)
-        self._db.execute(schema.PUT_FACT, (name, data, schema.fact_crc(name, data)))
+    def _put_facts(self, **facts: object) -> None:
+        schema.put_facts(self._db, facts)
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -394,7 +382,7 @@ class Store:
             raise self._failed from error
 
     def _failure(self, verb: str, error: BaseException) -> StorageError:
-        if isinstance(error, directory.Damage):
+        if isinstance(error, schema.Damage):
             return self.broken(str(error))
         if isinstance(error, directory.FAILURES) and directory.is_damage(error):
             return self.broken(f"could not {verb}: {error}")
@@ -426,39 +414,37 @@ class Store:
         with self.errors("install a snapshot"):
             self._count_cut()
             with self._transaction():
-                self._copy_snapshot()
+                self.applied = applied = self._copy_snapshot()
             self._db.execute("DETACH snapshot")
-            applied = msgspec.msgpack.decode(self._read_facts()["applied"], type=schema.Applied)
-            self.applied = applied
             self.table.clear()
             self.large.clear()
-            self._dirty = False
-            self.log.reset(applied.index, applied.term)
+            self.term_pending = False
+            self.log.reset(schema.LogStart(applied.index, applied.term), [], [])
             if self._mark is not None:
                 self._mark.note(self._vote, self.log.durable_index)
 
-    def _copy_snapshot(self) -> None:
+    def _copy_snapshot(self) -> schema.Applied:
         db = self._db
         theirs = schema.format_of(db, "snapshot")
         self.format.upgrade_to(level_of(theirs))
-        for table in ("log", "state", "session", *self.format.added):
+        for table in ("log", *schema.state_tables(self.format.number)):
             db.execute(f"DELETE FROM {table}")
-        for table in ("state", "session", *(["kept"] if has_kept(theirs) else [])):
+        for table in schema.state_tables(theirs):
             # For a plain INSERT, SQLite writes a statement journal, so that it can undo just this statement. With OR
             # ROLLBACK, a failure undoes the whole transaction, and no journal is needed.
             db.execute(f"INSERT OR ROLLBACK INTO {table} SELECT * FROM snapshot.{table}")
-        applied = db.execute("SELECT data FROM snapshot.fact WHERE name = 'applied'").fetchone()[0]
-        db.execute("INSERT OR REPLACE INTO fact SELECT * FROM snapshot.fact WHERE name IN ('applied', 'members')")
-        data = db.execute("SELECT data FROM fact WHERE name = 'members'").fetchone()[0]
-        members = msgspec.msgpack.decode(data, type=schema.Members)
-        if members.index < self._members.index:
-            self._put_fact("members", self._members)  # this node already knows a later configuration
-        else:
-            self.set_members(members)
-        self._put_fact("pins", schema.Pins(self._pins))
-        at = msgspec.msgpack.decode(applied, type=schema.Applied)
-        self._put_fact("log_start", schema.LogStart(at.index, at.term))
-        self._put_fact("vote", self._vote)
+        facts = schema.read_facts(db.execute("SELECT name, data FROM snapshot.fact"))
+        applied: schema.Applied = facts["applied"]
+        if facts["members"].index >= self.members.index:  # otherwise, this node already knows a later configuration
+            self.set_members(facts["members"])
+        self._put_facts(
+            applied=applied,
+            members=self.members,
+            pins=schema.Pins(self.pins),
+            log_start=schema.LogStart(applied.index, applied.term),
+            vote=self._vote,
+        )
+        return applied
 
     def fail(self, failure: StorageError) -> None:
         """Make the store fail for good, because the node has stopped in the middle of a step. The pending changes may

@@ -10,93 +10,17 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.operating_system import listen_alone
 from replidict.options import Options
+from replidict.security import split_address
 from replidict.server.open_node import OpenNode
 from replidict.testing.faults import Clock, Failure, arm, have_passed, nothing_is_due, steal_lock
 from replidict.threads import Latch, clock
-
-# -- settling ---------------------------------------------------------------------------------------------------------
-#
-# `Settling`: waits until the nodes have reacted to a change. The nodes that form a majority must agree on a leader, and
-# the others must have noticed that they have none.
-
-
-PATIENCE = 60.0
-"""How long to wait for the nodes before `TimeoutError` is raised, in seconds."""
-
-LOOK_EVERY = 0.002
-"""How often to check the state of the nodes, in seconds."""
-
-
-class Settling:
-    """Waits for the nodes of a cluster to settle. `groups` are the sets of running nodes that can reach each other."""
-
-    def __init__(self, dicts: Sequence[ReplicatedDict[Any, Any]], groups: Collection[Collection[int]]) -> None:
-        self._dicts = dicts
-        self._groups = [sorted(group) for group in groups]
-
-    def leader(self) -> int | None:
-        """Wait until a majority agrees on a leader, and return the leader's index. Returns None if no group is a
-        majority."""
-        for group in self._groups:
-            if self._is_majority(group):
-                return self._only_leader(group)
-        return None
-
-    def wait(self) -> None:
-        """Wait until the nodes that form a majority agree on a leader and have the same data, and all other nodes know
-        that they have no leader."""
-        for group in self._groups:
-            if self._is_majority(group):
-                self.until(partial(self._are_equal, group), f"nodes {group} agree on a leader and have the same data")
-            else:
-                self.until(partial(self._lead_nobody, group), f"nodes {group} know that nobody leads them")
-
-    def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait until `condition` returns True. Raises `TimeoutError` if that takes more than `PATIENCE` seconds. `what`
-        describes the condition in the error's message."""
-        deadline = clock() + PATIENCE
-        while not condition():
-            if clock() >= deadline:
-                states = [d.status() for d in self._dicts]
-                raise TimeoutError(f"gave up after {PATIENCE:g} s of waiting until {what}: {states}")
-            time.sleep(LOOK_EVERY)
-
-    def _only_leader(self, group: list[int]) -> int:
-        found: list[int] = []
-
-        def is_found() -> bool:
-            found[:] = self._leaders(group)
-            return bool(found)
-
-        self.until(is_found, f"nodes {group} agree on a leader")
-        return found[0]
-
-    def _is_majority(self, some: Collection[object]) -> bool:
-        return 2 * len(some) > len(self._dicts)
-
-    def _leaders(self, group: list[int]) -> list[int]:
-        """Return a list with the leader of a group if all its nodes are connected to each other and follow the same
-        leader. Otherwise return an empty list."""
-        statuses = {i: self._dicts[i].status() for i in group}
-        addresses = {status.address for status in statuses.values()}
-        leading = [i for i, status in statuses.items() if status.is_leader]
-        connected = all(addresses - {status.address} <= set(status.connected) for status in statuses.values())
-        followed = len({status.leader for status in statuses.values()}) == 1
-        return leading if connected and followed and len(leading) == 1 else []
-
-    def _are_equal(self, group: list[int]) -> bool:
-        return bool(self._leaders(group)) and all(self._dicts[i].wait_ready(0.5) for i in group)
-
-    def _lead_nobody(self, group: list[int]) -> bool:
-        return all(self._dicts[i].status().leader is None for i in group)
-
 
 # -- ports ------------------------------------------------------------------------------------------------------------
 #
@@ -120,10 +44,9 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
 
 
 def _is_free(address: str) -> bool:
-    host, _, port = address.rpartition(":")
     with socket.socket() as probe:
         try:
-            probe.bind((host, int(port)))
+            probe.bind(split_address(address))
         except OSError:
             return False
     return True
@@ -132,11 +55,10 @@ def _is_free(address: str) -> bool:
 def reserve(address: str) -> socket.socket:
     """Bind the port of a stopped node, so that `free_addresses` does not return it. Close the socket to release the
     port."""
-    host, _, port = address.rpartition(":")
     sock = socket.socket()
     try:
         listen_alone(sock)
-        sock.bind((host, int(port)))
+        sock.bind(split_address(address))
     except BaseException:
         sock.close()
         raise
@@ -158,9 +80,18 @@ Dict = ReplicatedDict[Any, Any]
 QUICK = Options(heartbeat=0.04, election_timeout=0.2, durability="process", snapshot_retain=0)
 """Options for fast tests: a cluster elects a leader in a fraction of a second, and does not sync its files."""
 
+PATIENCE = 60.0
+"""How long to wait for the nodes before `TimeoutError` is raised, in seconds."""
+
+LOOK_EVERY = 0.002
+"""How often to check the state of the nodes, in seconds."""
+
 ATTEMPTS = 20
 """How many times to try to open all nodes. Each attempt uses different ports, because another process may have taken
 one of the previous ones."""
+
+
+Found = TypeVar("Found")
 
 
 def host_of(d: Dict) -> OpenNode:
@@ -294,7 +225,10 @@ class Cluster:
     def leader(self) -> int | None:
         """Wait until a majority agrees on a leader, and return the leader's index. Returns None if no majority is
         running and connected."""
-        return self._settling().leader()
+        for group in self._reachable():
+            if self._is_majority(group):
+                return self._until(partial(self._leaders, group), f"nodes {group} agree on a leader")[0]
+        return None
 
     def kill(self, i: int) -> None:
         """Stop a node as if its process had been killed with `kill -9`: its leases are not revoked.
@@ -446,12 +380,47 @@ class Cluster:
             for i in group.intersection(self._up()):
                 self._cut_off(i, others)
 
-    def _settling(self) -> Settling:
+    def _reachable(self) -> list[list[int]]:
+        """Return the groups of running nodes that can reach each other."""
         awake = set(self._up()) - self._paused.keys()
-        return Settling(self._dicts, [group & awake for group in self._groups])
+        return [sorted(group & awake) for group in self._groups]
+
+    def _is_majority(self, group: list[int]) -> bool:
+        return 2 * len(group) > len(self)
+
+    def _leaders(self, group: list[int]) -> list[int]:
+        """Return a list with the leader of a group if all its nodes are connected to each other and follow the same
+        leader. Otherwise return an empty list."""
+        statuses = {i: self._dicts[i].status() for i in group}
+        addresses = {status.address for status in statuses.values()}
+        leading = [i for i, status in statuses.items() if status.is_leader]
+        connected = all(addresses - {status.address} <= set(status.connected) for status in statuses.values())
+        followed = len({status.leader for status in statuses.values()}) == 1
+        return leading if connected and followed and len(leading) == 1 else []
+
+    def _is_settled(self, group: list[int]) -> bool:
+        if not self._is_majority(group):
+            return all(self._dicts[i].status().leader is None for i in group)
+        return bool(self._leaders(group)) and all(self._dicts[i].wait_ready(0.5) for i in group)
 
     def _settle(self) -> None:
-        self._settling().wait()
+        """Wait until the nodes that form a majority agree on a leader and have the same data, and all other nodes know
+        that they have no leader."""
+        for group in self._reachable():
+            agreed = "agree on a leader and have the same data"
+            what = agreed if self._is_majority(group) else "know that nobody leads them"
+            self._until(partial(self._is_settled, group), f"nodes {group} {what}")
+
+    def _until(self, condition: Callable[[], Found], what: str) -> Found:
+        """Wait until `condition` returns something true, and return that. Raises `TimeoutError` if that takes more than
+        `PATIENCE` seconds. `what` describes the condition in the error's message."""
+        deadline = clock() + PATIENCE
+        while not (found := condition()):
+            if clock() >= deadline:
+                states = [d.status() for d in self._dicts]
+                raise TimeoutError(f"gave up after {PATIENCE:g} s of waiting until {what}: {states}")
+            time.sleep(LOOK_EVERY)
+        return found
 
     def _elapse(self, seconds: float) -> None:
         """Advance the cluster's clock, which decides what has expired, and then the clocks of the lease holders."""
@@ -462,7 +431,7 @@ class Cluster:
             self._in_thread(i, partial(have_passed, nodes[i], shown))
         if leader is not None:
             node = nodes[leader]
-            self._settling().until(lambda: node.call(partial(nothing_is_due, node)).result(), "what is due has ended")
+            self._until(lambda: node.call(partial(nothing_is_due, node)).result(), "what is due has ended")
             self._settle()
         for i, node in nodes.items():
             self._in_thread(i, partial(node.leases.elapse, seconds))

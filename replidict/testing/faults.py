@@ -13,6 +13,7 @@ from replidict.api.internals import dict_of
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
+from replidict.node.calls import NOTHING
 from replidict.node.proposals import Proposals, Write
 from replidict.node.raft_node import RaftNode
 from replidict.threads import clock
@@ -24,16 +25,19 @@ from replidict.threads import clock
 
 Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnknown]
 
-_HOUSEKEEPING = (cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock)
-"""The commands for leases and locks, which `fail_next` ignores."""
+_HOUSEKEEPING = (
+    *(cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock),
+    *(cmd.TakeJob, cmd.GiveBackJob),
+)
+"""The commands that `fail_next` ignores: those for leases and locks, and those that take a job or give it back."""
 
 
 def fail_next(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], error: Failure, *, applied: bool = False) -> None:
     """Make the next write to a dict fail.
 
-    A write is a call to any method that changes keys, or the end of a transaction. Calls that only use leases or locks
-    are not affected. Only one write fails. If `fail_next` is called twice before a write, the second call replaces the
-    first.
+    A write is a call to any method that changes keys, or the end of a transaction. Calls that only use leases or locks,
+    or that take a job or give it back, are not affected. Only one write fails. If `fail_next` is called twice before a
+    write, the second call replaces the first.
 
     Args:
         d: The dict. Other dicts of the cluster are not affected.
@@ -62,7 +66,7 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
     once = [failure]  # the first write pops the failure and raises it; no other write can
 
     def answered_otherwise(proposals: Proposals, write: Write) -> bool:
-        if isinstance(write.operation, _HOUSEKEEPING):
+        if isinstance(write.operation, _HOUSEKEEPING) or write.operation is NOTHING.operation:
             return False
         for each in all_proposals:
             each.intercept = None

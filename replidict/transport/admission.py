@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 import random
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -41,7 +43,6 @@ REQUESTS_MAX = 16
 BYTES_MAX = 64 * 1024 * 1024
 IDLE_MAX = 60.0  # how long a client may stay connected without a pending request, in seconds
 STALL_MAX = 10.0  # how long a client may leave answers unread, or pause within a request, in seconds
-PING_INTERVAL = 0.5  # a waiting client that has been sent nothing for this many seconds gets a ping
 
 
 class PendingRequest(NamedTuple):
@@ -53,10 +54,10 @@ class PendingRequest(NamedTuple):
 
 
 class ConnectedClient:
-    """One client. Its `number` is never reused."""
+    """One client."""
 
-    def __init__(self, number: int, connection: SocketConnection, now: float) -> None:
-        self.number, self.connection = number, connection
+    def __init__(self, connection: SocketConnection, now: float) -> None:
+        self.connection = connection
         self.under_way: dict[int, PendingRequest] = {}  # by request id
         self.since = now  # when the client last had a pending request or read part of an answer
         self.taken = 0
@@ -92,7 +93,7 @@ class Clients:
         self.on_over: Callable[[int, Request], None] = lambda number, request: None
         """Called when a request times out or its client disconnects, with the client's number and the request. The
         request may already be running. If it isn't, it must not be started."""
-        self._clients: dict[int, ConnectedClient] = {}
+        self._clients: dict[int, ConnectedClient] = {}  # by a number that is never reused
         self._bytes = 0
         self._last = 0
 
@@ -108,7 +109,7 @@ class Clients:
                 return
             self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
         self._last += 1
-        self._clients[self._last] = ConnectedClient(self._last, connection, now)
+        self._clients[self._last] = ConnectedClient(connection, now)
         connection.client = self._last
 
     def gone(self, number: int) -> None:
@@ -134,7 +135,7 @@ class Clients:
             )
             self._bytes += size
             client.since = now
-            self.on_request(client.number, request)
+            self.on_request(number, request)
 
     def answer(self, number: int, request_id: int, framed: bytes, last: bool) -> Literal["sent", "full", "gone"]:
         """Send an answer that was encoded by `frame`. Set `last` if no more answers to the request will follow.
@@ -174,29 +175,25 @@ class Clients:
         """Encode an answer, so that it can be passed to `answer`. Can be called from any thread."""
         return frame(encode(answer), self._tag_bytes)
 
-    def check_timeouts(self, number: int, ping: bytes, now: float) -> float:
-        """Disconnect a client that is idle or stalled, or ping one that is waiting for an answer. Returns the time at
-        which to check again."""
+    def deadline(self, number: int, now: float) -> tuple[float, str, str]:
+        """Report the requests of a client that have timed out. Returns until when the client may stay connected as it
+        is, and the code and text of the reason."""
         client = self._clients[number]
         connection = client.connection
         if connection.taken != client.taken or (client.under_way and connection.idle):
             client.taken, client.since = connection.taken, now
         for asked in list(client.under_way.values()):
             if now >= asked.begin_by:
-                self.on_over(client.number, asked.request)
+                self.on_over(number, asked.request)
         if not connection.idle:
-            due, why = client.since + STALL_MAX, "it does not take its answers"
-        elif connection.session.held:
-            due, why = connection.heard_at + STALL_MAX, "it stopped in the middle of what it asks"
-        else:
-            due, why = client.since + IDLE_MAX, "it asks nothing"
-        if now >= due:
-            self._drop(connection, "dropped" if client.idle else "stalled", why)
-        elif client.under_way and not connection.wants_write:
-            if now >= connection.sent_at + PING_INTERVAL:
-                self._queue(connection, ping)
-            due = connection.sent_at + PING_INTERVAL
-        return due
+            return client.since + STALL_MAX, "stalled", "it does not take its answers"
+        if connection.session.held:
+            return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of what it asks"
+        return client.since + IDLE_MAX, "dropped", "it asks nothing"
+
+    def needs_pings(self, number: int) -> bool:
+        """Whether a client is waiting for an answer."""
+        return bool(self._clients[number].under_way)
 
     def _send_away(self, connection: SocketConnection, why: str) -> None:
         self._part(connection, self.frame(FailedAnswer(0, "ReplidictError", why)))
@@ -221,38 +218,25 @@ class Clients:
 UNAUTHENTICATED_MAX = 128
 
 
-class UnauthenticatedConnections:
-    """The unauthenticated connections of one node."""
+def unauthenticated(connections: Iterable[SocketConnection]) -> list[SocketConnection]:
+    """Return the connections that others have opened and that belong to no peer or client, or no longer do."""
+    return [
+        each
+        for each in connections
+        if each.called is None and each.node is None and each.client is None and not each.dead
+    ]
 
-    def __init__(self) -> None:
-        self._by_host: dict[str, dict[int, SocketConnection]] = {}  # by host, then by file descriptor
-        self._count = 0
 
-    def __len__(self) -> int:
-        return self._count
-
-    def come(self, connection: SocketConnection) -> SocketConnection | None:
-        """Add a connection. Returns the one that must be closed to make room for it, if any. The caller must also call
-        `gone` for that one."""
-        victim = self._last_in_line() if self._count >= UNAUTHENTICATED_MAX else None
-        self._by_host.setdefault(_host(connection.remote), {})[connection.fd] = connection
-        self._count += 1
-        return victim
-
-    def gone(self, connection: SocketConnection) -> None:
-        """Remove a connection that was closed or has authenticated."""
-        host = _host(connection.remote)
-        of_host = self._by_host.get(host, {})
-        if of_host.get(connection.fd) is connection:
-            del of_host[connection.fd]
-            self._count -= 1
-            if not of_host:
-                del self._by_host[host]
-
-    def _last_in_line(self) -> SocketConnection:
-        of_host = max(self._by_host.values(), key=len).values()
-        least = min(map(_progress, of_host))
-        return random.choice([connection for connection in of_host if _progress(connection) == least])
+def crowded_out(connections: Iterable[SocketConnection]) -> SocketConnection | None:
+    """Return the connection that must be closed to make room for another unauthenticated one, or None if there is
+    room."""
+    waiting = unauthenticated(connections)
+    if len(waiting) < UNAUTHENTICATED_MAX:
+        return None
+    [(crowd, _)] = Counter(_host(each.remote) for each in waiting).most_common(1)
+    of_host = [each for each in waiting if _host(each.remote) == crowd]
+    least = min(map(_progress, of_host))
+    return random.choice([each for each in of_host if _progress(each) == least])
 
 
 def _progress(connection: SocketConnection) -> tuple[int, bool]:
@@ -261,6 +245,7 @@ def _progress(connection: SocketConnection) -> tuple[int, bool]:
     return 0 if connection.parting else connection.session.state.value, connection.session.heard
 
 
+@lru_cache(2 * UNAUTHENTICATED_MAX)
 def _host(remote: str) -> str:
     if ":" not in remote:
         return remote

@@ -6,25 +6,19 @@ from __future__ import annotations
 import errno
 import logging
 import socket
-from collections.abc import Callable, Generator, Iterable
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
 from pysyncobj.node import Node
-from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
 from replidict.errors import ReplidictError
 from replidict.logging_thread import LogThrottle
 from replidict.security import is_loopback, split_address
-from replidict.threads import clock
-from replidict.transport.sockets import (
-    LOOKUP_INTERVAL,
-    Lookup,
-    SocketConnection,
-    Target,
-    connected,
-    dial,
-    numeric,
-    reason,
-)
+from replidict.threads import CallInThread, Returned, clock
+from replidict.transport.sockets import SocketConnection, Target, connected, dial, look_up, numeric, reason
 
 # -- peer link --------------------------------------------------------------------------------------------------------
 #
@@ -46,70 +40,15 @@ from replidict.transport.sockets import (
 # The pause between attempts to connect: its initial and maximum length in seconds, and the factor by which it grows.
 PAUSE_FIRST, PAUSE_LAST, PAUSE_FACTOR = 0.2, 0.5, 1.3
 MISSED_CALL = 1.5  # seconds without a connection after which the node with the smaller address connects as well
-MISSED_AFTER = 5.0  # how long a peer that has never connected may stay away before a warning is logged, in seconds
-REASONS_MAX = 16  # how many kinds of failures are logged for each peer until it is connected
-
-
-class Route:
-    """How to reach one peer. `due` is the time at which to call `take` again."""
-
-    def __init__(self, address: str, loopback_only: bool) -> None:
-        self.address = address
-        self.due = float("-inf")
-        self.lookup: Lookup | None = None
-        self._loopback_only = loopback_only
-        self._targets: list[Target] = []
-        self._pause = PAUSE_FIRST
-
-    def take(self, now: float) -> Target | None:
-        """Return the next socket address to try, or None if it is too early or the name is still being looked up.
-        Raises `ReplidictError` if the name can't be looked up, or if this node may not connect to the peer."""
-        if now < self.due:
-            return None
-        if not self._targets:
-            self._targets = self._find()
-        if self._targets:
-            return self._targets.pop(0)
-        self.due = now + LOOKUP_INTERVAL
-        return None
-
-    def failed(self, now: float) -> None:
-        """Called when a connection or lookup has failed. If the peer has another socket address, that one can be tried
-        immediately. Otherwise, the next attempt is made after a pause."""
-        if not self._targets:
-            self.due = now + self._pause
-            self._pause = min(self._pause * PAUSE_FACTOR, PAUSE_LAST)
-
-    def arrived(self) -> None:
-        """Reset the pauses between attempts, because the peer is connected."""
-        self._targets, self._pause = [], PAUSE_FIRST
-
-    def _find(self) -> list[Target]:
-        """Return the socket addresses of the peer, or an empty list while its name is being looked up."""
-        host, port = split_address(self.address)
-        if self._loopback_only and not is_loopback(host):
-            raise ReplidictError(
-                "it is not a loopback address, and this node connects to others only with secret= or tls="
-            )
-        if self.lookup is None:
-            targets = numeric(host, port)
-            if targets:
-                return targets
-            self.lookup = Lookup(host, port)
-        if not self.lookup.done.is_set:
-            return []
-        lookup, self.lookup = self.lookup, None
-        if lookup.problem:
-            raise ReplidictError(lookup.problem)
-        return list(lookup.targets)
+# How long a peer that has never connected may stay away, and how long a lookup may take, before a warning is logged.
+MISSED_AFTER = 5.0  # seconds
 
 
 class Pair:
     """The connections between this node (`me`) and one peer."""
 
-    def __init__(self, me: str, node: Node, loopback_only: bool, now: float) -> None:
-        self.me, self.node, self.route = me, node, Route(node.id, loopback_only)
-        self.greater = me > node.id
+    def __init__(self, me: str, node: Node, now: float) -> None:
+        self.node, self.greater = node, me > node.id
         self.live: SocketConnection | None = None
         """The connection that the engine uses."""
         self.calling: SocketConnection | None = None
@@ -117,6 +56,13 @@ class Pair:
         self.coming: SocketConnection | None = None
         """A connection that the peer has opened and this side has accepted. It is not used until the
         peer's ping arrives."""
+        self.due = float("-inf")
+        """When this side may connect again."""
+        self.lookup: CallInThread[list[Target]] | None = None
+        self.looked_up_since = now
+        self.targets: list[Target] = []
+        """The socket addresses that this side has yet to try."""
+        self._pause = PAUSE_FIRST
         self._turned_at = now  # when `live` was last opened or lost
         self._said: set[str] = set()  # the kinds of failures logged since the last connection
         self._met = False  # whether the peer has ever connected
@@ -136,7 +82,7 @@ class Pair:
     def opened(self, connection: SocketConnection, now: float) -> None:
         """Use this connection from now on, because both sides have accepted each other."""
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
-        self.route.arrived()
+        self.targets, self._pause = [], PAUSE_FIRST
         self._said.clear()
         self._met = True
 
@@ -144,13 +90,13 @@ class Pair:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
         brief = now < self._turned_at + MISSED_CALL
         self.live, self._turned_at = None, now
-        self.route.failed(now)
+        self._wait(now)
         return brief
 
     def unreachable(self, now: float, code: str) -> int | None:
         """Record a failed attempt to connect. Returns the level at which to log the failure, or None if one of the same
         kind has already been logged (rule 3)."""
-        self.route.failed(now)
+        self._wait(now)
         level = logging.INFO if code == "crossed" else logging.WARNING
         if code == "absent" and not self._met:
             # The founders don't all start at the same moment, so at first it is normal that some can't be reached.
@@ -159,48 +105,79 @@ class Pair:
                 level = logging.INFO
             else:
                 code = "missed"
-        if code in self._said or len(self._said) >= REASONS_MAX:
+        if code in self._said:
             return None
         self._said.add(code)
         return level
 
+    def _wait(self, now: float) -> None:
+        """Connect again after a pause, or immediately if the peer has another socket address."""
+        if not self.targets:
+            self.due = now + self._pause
+            self._pause = min(self._pause * PAUSE_FACTOR, PAUSE_LAST)
+
 
 # -- dialing ----------------------------------------------------------------------------------------------------------
 #
-# Connects to peers, logs failures, and tries again.
+# Connects to peers, logs failures, and tries again. Also checks whether a process is still listening at the address of
+# a peer that closed its connection. What may block, such as looking up a name, is done in threads.
 
 
 CONNECT_TIMEOUT = 1.0  # how long connecting to one address may take, in seconds
 LINES_PER_PEER = 5  # the maximum number of lines about one peer that are logged per minute, for each log level
-LOOKUP_JOIN = 2.0  # how long `close` waits for lookups, in seconds
+LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
+PROBE_INTERVAL = 0.002  # how often to check whether a probe has finished, in seconds
+LOOKUP_JOIN = 2.0  # how long `close` waits for lookups and probes, in seconds
 
 
 class Dialing:
     """Connects one node to its peers."""
 
     def __init__(
-        self, add: Callable[[socket.socket, str, str, float], SocketConnection], log_throttle: LogThrottle
+        self,
+        loopback_only: bool,
+        add: Callable[[socket.socket, str, str, float], SocketConnection],
+        log_throttle: LogThrottle,
     ) -> None:
         """`add` creates a `SocketConnection`. Its arguments are a socket that is already connecting, the peer's host,
         the peer's address, and the time by which the socket must be connected."""
-        self._add, self._log_throttle = add, log_throttle
-        self._lookups: list[Lookup] = []  # not finished yet
+        self._loopback_only, self._add, self._log_throttle = loopback_only, add, log_throttle
+        self._threads: list[CallInThread[Any]] = []  # not finished yet
+        self.probes: dict[str, CallInThread[bool]] = {}
+        """The running probes, by address."""
 
     def call(self, peer: Pair, now: float) -> bool:
         """Start connecting to a peer, if that is possible now. Returns whether an attempt was started. If not,
-        `peer.route.due` says when to try again."""
+        `peer.due` says when to try again."""
+        if now < peer.due:
+            return False
         try:
-            target = peer.route.take(now)
-            if target is not None:
-                host, _ = split_address(peer.node.id)
-                peer.calling = self._add(dial(target), host, peer.node.id, now + CONNECT_TIMEOUT)
+            host, port = split_address(peer.node.id)
+            peer.targets = peer.targets or self._find(peer, host, port, now)
+            if peer.targets:
+                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer.node.id, now + CONNECT_TIMEOUT)
                 return True
+            if now >= peer.looked_up_since + MISSED_AFTER:
+                self.failed(peer, now, "lookup", "its name is still being looked up")
+            peer.due = now + LOOKUP_INTERVAL
         except (OSError, ReplidictError) as error:
             self.failed(peer, now, "unreachable", reason(error))
-        if peer.route.lookup is not None and peer.route.lookup not in self._lookups:
-            self._lookups.append(peer.route.lookup)
-        self._lookups = [lookup for lookup in self._lookups if not lookup.done.is_set]
         return False
+
+    def _find(self, peer: Pair, host: str, port: int, now: float) -> list[Target]:
+        """Return the socket addresses of a peer, or an empty list while its name is being looked up."""
+        if self._loopback_only and not is_loopback(host):
+            raise ReplidictError(
+                "it is not a loopback address, and this node connects to others only with secret= or tls="
+            )
+        if peer.lookup is None:
+            if targets := numeric(host, port):
+                return targets
+            peer.lookup, peer.looked_up_since = self._begin(partial(look_up, host, port), "replidict-lookup"), now
+        if not peer.lookup.done():
+            return []
+        lookup, peer.lookup = peer.lookup, None
+        return lookup.result()
 
     def failed(self, peer: Pair, now: float, code: str, text: str) -> None:
         """Handle a failed attempt to connect."""
@@ -217,16 +194,36 @@ class Dialing:
         """Log that a peer is connected."""
         self._log_throttle.log(address, now, f"connected to {address}", logging.INFO, LINES_PER_PEER)
 
-    def close(self, others: Iterable[Lookup]) -> None:
-        """Wait up to `LOOKUP_JOIN` seconds for unfinished lookups, including `others`."""
+    def probe(self, address: str) -> None:
+        """Start to check whether a process listens at an address."""
+        host, port = split_address(address)
+        if not self._loopback_only or is_loopback(host):
+            self.probes[address] = self._begin(partial(refuses, host, port), "replidict-probe")
+
+    def take_refused(self) -> list[str]:
+        """Remove the probes that have finished. Returns the addresses that refuse connections."""
+        refused = []
+        for address, probe in list(self.probes.items()):
+            if probe.done():
+                del self.probes[address]
+                with suppress(ReplidictError):  # the name can't be resolved, or no thread can be started
+                    if probe.result():
+                        refused.append(address)
+        return refused
+
+    def _begin(self, function: Callable[[], Returned], name: str) -> CallInThread[Returned]:
+        call = CallInThread(function, name)
+        self._threads = [call, *(each for each in self._threads if not each.done())]
+        return call
+
+    def close(self) -> None:
+        """Wait up to `LOOKUP_JOIN` seconds for the threads."""
         until = clock() + LOOKUP_JOIN
-        for lookup in [*self._lookups, *others]:
-            lookup.join(max(until - clock(), 0.0))
+        for thread in self._threads:
+            thread.join(max(until - clock(), 0.0))
 
 
 # -- probing ----------------------------------------------------------------------------------------------------------
-#
-# Checks whether a process is still listening at the address of a peer that closed its connection.
 
 
 ROUNDS, ROUND_INTERVAL = 10, 0.01  # how many times a probe tries to connect, and the seconds between attempts
@@ -236,111 +233,31 @@ _NO_WAY = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH}
 """Errors for addresses that this machine can't use at all, for instance IPv6 addresses if IPv6 is off."""
 
 
-class _Probe:
-    """The probe of one address. `steps` is a generator: it yields the seconds to wait before the next step, and returns
-    whether the address refuses connections."""
+def refuses(host: str, port: int) -> bool:
+    """Connect to all IP addresses of a host. Returns True if all of them refuse the connection, and False if one does
+    not answer. In any other case, for instance if one accepts, connects again, up to `ROUNDS` times in total, and then
+    returns False. Raises `ReplidictError` if the name can't be resolved."""
+    targets = look_up(host, port)
+    for _ in range(ROUNDS):
+        codes: set[int | None] = set()
+        for target in targets:
+            codes |= {_call(target)} - _NO_WAY
+            if codes - {errno.ECONNREFUSED}:
+                break
+        if codes == {errno.ECONNREFUSED} or None in codes:
+            return None not in codes
+        time.sleep(ROUND_INTERVAL)
+    return False
 
-    def __init__(self, probes: Probes, address: str) -> None:
-        self.steps = probes.steps(self, *split_address(address))
-        self.due = float("-inf")
-        self.sock: socket.socket | None = None
 
-
-class Probes:
-    """The probes of one node. `tick` calls `refused` with each address that turned out to refuse connections."""
-
-    def __init__(self, poller: Poller, loopback_only: bool, refused: Callable[[str], None]) -> None:
-        self._poller, self._loopback_only, self._refused = poller, loopback_only, refused
-        self.under_way: dict[str, _Probe] = {}
-        """The running probes, by address."""
-        self.lookups: list[Lookup] = []
-        """Unfinished lookups. `Dialing.close` waits for their threads."""
-
-    @property
-    def due(self) -> float:
-        """The time at which to call `tick` again."""
-        return min([probe.due for probe in self.under_way.values()], default=float("inf"))
-
-    def begin(self, address: str) -> None:
-        """Probe an address, beginning with the next `tick`."""
-        self.cancel(address)
-        if not self._loopback_only or is_loopback(split_address(address)[0]):
-            self.under_way[address] = _Probe(self, address)
-
-    def cancel(self, address: str) -> None:
-        """End the probe of an address. Must not be called during a poll."""
-        if (probe := self.under_way.pop(address, None)) is not None:
-            probe.steps.close()
-
-    def close(self) -> None:
-        """End all probes."""
-        for address in list(self.under_way):
-            self.cancel(address)
-
-    def abandon(self) -> None:
-        """Called in a forked child: close the file descriptors."""
-        for probe in self.under_way.values():
-            if probe.sock is not None:
-                sock, probe.sock = probe.sock, None
-                sock.close()
-
-    def tick(self, now: float) -> None:
-        """Continue the probes that are due."""
-        for address, probe in list(self.under_way.items()):
-            if probe.due <= now:
-                try:
-                    probe.due = now + next(probe.steps)
-                except StopIteration as end:
-                    del self.under_way[address]
-                    if end.value:
-                        self._refused(address)
-
-    def steps(self, probe: _Probe, host: str, port: int) -> Generator[float, None, bool]:
-        """Connect to all IP addresses of a host. Returns True if all of them refuse the connection, and False if one
-        does not answer. In any other case, for instance if one accepts, the probe connects again, up to `ROUNDS` times
-        in total, and then returns False."""
-        targets = numeric(host, port)
-        if not targets:
-            lookup = Lookup(host, port)
-            self.lookups = [lookup, *(each for each in self.lookups if not each.done.is_set)]
-            while not lookup.done.is_set:
-                yield LOOKUP_INTERVAL
-            targets = lookup.targets
-        for _ in range(ROUNDS):
-            codes: set[int | None] = set()
-            for target in targets:
-                codes |= {(yield from self._call(probe, target))} - _NO_WAY
-                if codes - {errno.ECONNREFUSED}:
-                    break
-            if codes == {errno.ECONNREFUSED} or None in codes:
-                return None not in codes
-            yield ROUND_INTERVAL
-        return False
-
-    def _call(self, probe: _Probe, target: Target) -> Generator[float, None, int | None]:
-        """Connect to one address. Returns 0 if the connection was accepted, the error number if it failed, or None if
-        there was no answer."""
-        try:
-            probe.sock = sock = dial(target)
-        except OSError as error:
-            return error.errno or 0
-        code: int | None = None
-
-        def on_event(fd: int, mask: int) -> None:
-            nonlocal code
-            try:
-                code = 0 if connected(sock) else None
-            except OSError as error:
-                code = error.errno or 0
-            if code is not None:
-                probe.due = float("-inf")
-
-        self._poller.subscribe(sock.fileno(), on_event, POLL_EVENT_TYPE.WRITE | POLL_EVENT_TYPE.ERROR)
-        try:
-            yield PATIENCE
-            return code
-        finally:
-            if probe.sock is not None:
-                self._poller.unsubscribe(sock.fileno())
-                sock.close()
-                probe.sock = None
+def _call(target: Target) -> int | None:
+    """Connect to one address. Returns 0 if the connection was accepted, the error number if it failed, or None if there
+    was no answer."""
+    try:
+        with dial(target, PATIENCE) as sock:
+            connected(sock)  # raises if this socket is connected to itself
+            return 0
+    except TimeoutError:
+        return None
+    except OSError as error:
+        return error.errno

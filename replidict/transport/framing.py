@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterator
 
 from replidict.security import certificate_is_for
 
@@ -38,7 +38,6 @@ class FrameReader:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self._buffer = bytearray()
-        self._start = 0  # the bytes before this position have already been returned
 
     @property
     def held(self) -> int:
@@ -53,34 +52,29 @@ class FrameReader:
             return bytearray(data[4:])
         return None
 
-    def cut(self, data: bytes | memoryview) -> Iterable[bytearray]:
-        """Add received bytes and return the complete bodies."""
-        self.feed(data)
-        return iter(self.next, None)
-
-    def feed(self, data: bytes | bytearray | memoryview) -> None:
-        """Add received bytes."""
-        self._buffer += data
-
-    def next(self) -> bytearray | None:
-        """Return the next complete body, or None."""
-        start, buffer = self._start + 4, self._buffer
-        if len(buffer) >= start:
-            length = int.from_bytes(buffer[start - 4 : start], "big")
-            if length > self.max_bytes or not length:
-                raise WireError("protocol", f"a frame claims {length} bytes, and at most {self.max_bytes} are allowed")
-            if len(buffer) >= start + length:
-                self._start = start + length
-                return buffer[start : start + length]
-        # Deleting is cheap: it happens once for each received chunk, not for each frame, and CPython deletes the front
-        # of a `bytearray` without moving the rest.
-        del buffer[: self._start]
-        self._start = 0
-        return None
+    def cut(self, data: bytes | bytearray | memoryview) -> Iterator[bytearray]:
+        """Add received bytes and yield the complete bodies."""
+        buffer, start = self._buffer, 0
+        buffer += data
+        try:
+            while len(buffer) >= start + 4:
+                length = int.from_bytes(buffer[start : start + 4], "big")
+                if length > self.max_bytes or not length:
+                    raise WireError(
+                        "protocol", f"a frame claims {length} bytes, and at most {self.max_bytes} are allowed"
+                    )
+                if len(buffer) < start + 4 + length:
+                    break
+                start += 4 + length
+                yield buffer[start - length : start]
+        finally:
+            # Deleting is cheap: it happens once for each received chunk, not for each frame, and CPython deletes the
+            # front of a `bytearray` without moving the rest.
+            del buffer[:start]
 
     def forget(self) -> None:
         """Discard all buffered bytes."""
-        self._buffer, self._start = bytearray(), 0
+        self._buffer = bytearray()
 
 
 def frame(body: bytes, tag_bytes: int = 0) -> bytes:
@@ -89,14 +83,10 @@ def frame(body: bytes, tag_bytes: int = 0) -> bytes:
     return (len(body) + tag_bytes).to_bytes(4, "big") + body
 
 
-def hkdf(key: bytes, salt: bytes, info: bytes, length: int = 32) -> bytes:
-    """Derive a key from `key` (RFC 5869 with SHA-256: extract, then expand)."""
-    prk = hmac.digest(salt or bytes(32), key, "sha256")
-    out, block = b"", b""
-    for counter in range(1, -(-length // 32) + 1):
-        block = hmac.digest(prk, block + info + bytes([counter]), "sha256")
-        out += block
-    return out[:length]
+def hkdf(key: bytes, salt: bytes, info: bytes) -> bytes:
+    """Derive a key of 32 bytes from `key` (RFC 5869 with SHA-256: extract, then expand)."""
+    extracted = hmac.digest(salt, key, "sha256")
+    return hmac.digest(extracted, info + b"\x01", "sha256")
 
 
 class Seal:
@@ -145,9 +135,7 @@ class TlsPipe:
     def encrypt(self, data: bytes | memoryview) -> bytes:
         """Encrypt `data`. The result also includes anything that TLS itself has to send."""
         if data:
-            view = memoryview(data)
-            while view:
-                view = view[self._ssl.write(view) :]
+            self._ssl.write(data)
         return self._out.read()
 
     def peer_is(self, host: str, names: tuple[str, ...]) -> bool:

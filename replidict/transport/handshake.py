@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, Literal, NoReturn
@@ -13,6 +13,7 @@ from typing import Annotated, Literal, NoReturn
 import msgspec
 
 from replidict.errors import ReplidictError, printable
+from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
 from replidict.protocol.peer_messages import Message, decode, encode
 from replidict.security import Security, split_address
@@ -87,10 +88,11 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 #
 # Rules:
 #
-# 1. During the handshake, frames are limited to 4 KiB. Afterwards, the limit is `max_frame_bytes`.
+# 1. During the handshake, frames are limited to 4 KiB. Afterwards, the limit is `FRAME_MAX` between nodes, and
+#    `max_frame_bytes` between a node and a client.
 # 2. The session yields no message before both sides have accepted each other. Invalid data raises `WireError`, and
 #    after that the session yields nothing more.
-# 3. The callbacks `meet`, `admit` and `farewell` are called only for an authenticated peer.
+# 3. The callbacks `admit` and `farewell` are called only for an authenticated peer.
 # 4. In secret mode, every body after the proofs ends in a tag. The tag authenticates the body and its position in the
 #    stream, with a key that is used only in this session and direction.
 # 5. The first two fields of `Hello` never change, so that any two versions can tell that they are incompatible.
@@ -180,12 +182,10 @@ class WireSession:
         security: This side's secret or certificates.
         key: The result of `Security.stretch`, or empty for a client that does not know the cluster id.
         called: The address to which this side has connected, or None if the other side opened the connection.
-        max_frame_bytes: The maximum size of a frame after the handshake, in bytes.
-        may_call: Returns why a node with this address may not connect, or None if it may.
-        admit: Returns why the node with this address and node id is refused, as (code, text), or None if it is
-            accepted.
-        meet: Returns why the node at this address is refused because of its release, or None if it is accepted.
-        farewell: Returns the message for an authenticated node that may not connect, or None to send only the reason.
+        max_frame_bytes: The maximum size of a frame between a node and a client, in bytes.
+        admit: Returns why the node that has sent this `Hello` is refused, as (code, text), or None if it is accepted.
+        farewell: Returns the message for an authenticated node that is refused with the code "member", or None to send
+            only the reason.
     """
 
     def __init__(
@@ -196,9 +196,7 @@ class WireSession:
         *,
         called: str | None,
         max_frame_bytes: int,
-        may_call: Callable[[str], str | None],
-        admit: Callable[[str, str], tuple[str, str] | None],
-        meet: Callable[[str, Release], str | None] = lambda address, release: None,
+        admit: Callable[[Hello], tuple[str, str] | None] = lambda hello: None,
         farewell: Callable[[], Message | None] = lambda: None,
     ) -> None:
         self.state = SessionState.AWAIT_HELLO if called is None else SessionState.CALLING
@@ -208,21 +206,20 @@ class WireSession:
         self.proven = False
         """Whether the peer has authenticated as a node of this cluster."""
         self.unwelcome: str | None = None
-        """Why the peer may not connect, or None if it may. An unwelcome peer is sent `farewell` once it has
-        authenticated."""
+        """Why the peer is sent `farewell`, or None if it isn't."""
         self.farewell: Message | None = None
         self.output: list[bytes] = []
         self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._me, self._security, self._key, self._called = me, security, key, called
-        self._may_call, self._admit, self._meet, self._bid_farewell = may_call, admit, meet, farewell
+        self._admit, self._bid_farewell = admit, farewell
         self._decode: Callable[[bytearray], Message | Request | Answer] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
         hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease)
         self._hello: bytes = encode(hello)
-        self._proofs = (b"", b"")  # (this side's, the one expected from the peer)
-        self._tag_keys = (b"", b"")  # (this side's, the peer's)
+        self._proofs = [b"", b""]  # this side's, and the one expected from the peer
+        self._seals: Sequence[Seal | None] = (None, None)  # this side's, and the peer's
         self._send: Seal | None = None
         self._receive: Seal | None = None
         self.heard = False
@@ -233,9 +230,8 @@ class WireSession:
 
     def start(self) -> None:
         """Start the handshake. At this point, only the side that opened the connection sends anything."""
-        if self.tls is not None:
-            if self._called is not None:
-                self.tls.decrypt(b"")
+        if self._called is not None and self.tls is not None:
+            self.tls.decrypt(b"")
         elif self._called is not None:
             self._say_hello()
 
@@ -331,11 +327,11 @@ class WireSession:
         if self.state is SessionState.AWAIT_PROOF:
             proof = self._read(body)
             if calling:
-                self._seal_from_here()
+                self._send, self._receive = self._seals  # from here on, frames are tagged
             self._check_proof(proof)
             if not calling:
                 self._say_proof()
-                self._seal_from_here()
+                self._send, self._receive = self._seals
                 self.state = SessionState.AWAIT_PING
                 return False
             self.output.append(self.seal(frame(PING, self.tag_bytes)))
@@ -345,7 +341,10 @@ class WireSession:
             if body != PING:
                 self._read(body)
                 raise WireError("protocol", "the handshake did not end in a ping")
-        self._reader.max_bytes = self._max_frame_bytes if self.farewell is None else FIRST_WORDS_MAX_BYTES
+        if self.farewell is not None:
+            self._reader.max_bytes = FIRST_WORDS_MAX_BYTES
+        else:
+            self._reader.max_bytes = self._max_frame_bytes if self.is_client else FRAME_MAX
         self.state = SessionState.OPEN
         return True
 
@@ -403,7 +402,6 @@ class WireSession:
             self._decode = decode_answer if calling else decode_request
         elif not calling:
             self._check_name(hello.address)
-            self.unwelcome = self._may_call(hello.address)
         elif hello.address != self._called:
             self._refuse("address", f"who answers at {self._called} calls itself {it}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
@@ -413,12 +411,9 @@ class WireSession:
         """Refuse the peer if `address` is invalid or, in TLS mode, if the peer's certificate is not for it."""
         try:
             host, _ = split_address(address)
+            named = self.tls is None or self.tls.peer_is(host, self._security.names)
         except ReplidictError as error:
-            self._refuse("address", printable(str(error)))
-        if self.tls is None:
-            return
-        try:
-            named = self.tls.peer_is(host, self._security.names)
+            self._refuse("address", str(error))
         except WireError as error:
             self._refuse(error.code, error.text)
         if not named:
@@ -435,14 +430,12 @@ class WireSession:
         if self.is_client:
             return
         self.proven = True
-        if self.unwelcome is not None:
-            self.farewell = self._bid_farewell()
+        if (refused := self._admit(self.peer)) is not None:
+            code, text = refused
+            if code == "member":
+                self.unwelcome, self.farewell = text, self._bid_farewell()
             if self.farewell is None:
-                self._refuse("member", self.unwelcome)
-        elif (too_old := self._meet(self.peer.address, self.peer.release)) is not None:
-            self._refuse("version", too_old)
-        elif (refused := self._admit(self.peer.address, self.peer.node_id)) is not None:
-            self._refuse(*refused)
+                self._refuse(code, text)
 
     def _derive(self, theirs: bytes) -> None:
         """Derive all keys of this session from the shared key and both `Hello` frames (secret mode)."""
@@ -454,17 +447,12 @@ class WireSession:
         if self.is_client and calling and not key and self.peer is not None:
             key = self._security.stretch(self.peer.cluster_id)
         transcript = hashlib.sha256(b"".join(frame(hello) for hello in hellos)).digest()
-        keys = [
-            hkdf(key, transcript, b"replidict 1 " + use)
-            for use in (b"initiator proof", b"acceptor proof", b"initiator tags", b"acceptor tags")
-        ]
-        initiator, acceptor = (hmac.digest(key, transcript, "sha256") for key in keys[:2])
-        self._proofs = (initiator, acceptor) if calling else (acceptor, initiator)
-        self._tag_keys = (keys[2], keys[3]) if calling else (keys[3], keys[2])
-
-    def _seal_from_here(self) -> None:
-        if self._security.mode == "secret":
-            self._send, self._receive = (Seal(key) for key in self._tag_keys)
+        sides = (b"initiator", b"acceptor") if calling else (b"acceptor", b"initiator")
+        proofs, tags = (
+            [hkdf(key, transcript, b"replidict 1 " + side + use) for side in sides] for use in (b" proof", b" tags")
+        )
+        self._proofs = [hmac.digest(key, transcript, "sha256") for key in proofs]
+        self._seals = [Seal(key) for key in tags]
 
     def _verify(self, body: bytearray) -> None:
         """Check and remove the tag of a body."""

@@ -7,58 +7,26 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from pysyncobj.node import Node
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
 from replidict.errors import ReplidictError
-from replidict.fork_hooks import open_closed_in_child
+from replidict.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.logging_thread import LogThrottle
 from replidict.operating_system import listen_alone, socket_error
 from replidict.protocol.client_messages import Answer, Request
 from replidict.protocol.peer_messages import Message
 from replidict.security import is_loopback, split_address
-from replidict.threads import Latch, OwnThread
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, WireSession
 
 # -- host lookup ------------------------------------------------------------------------------------------------------
-#
-# Looks up host names in a separate thread, because a lookup may block for a long time.
 
-
-LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
 
 Target = tuple[socket.AddressFamily, Any]  # address family and socket address
-
-
-class Lookup:
-    """One lookup of a host name, in a thread of its own."""
-
-    def __init__(self, host: str, port: int) -> None:
-        self.done = Latch()
-        self.targets: list[Target] = []
-        self.problem = ""
-        # A daemon thread, so that a slow resolver can't keep the program from ending.
-        self._thread = OwnThread(lambda: self._run(host, port), "replidict-lookup")
-        try:
-            self._thread.start()
-        except RuntimeError as error:  # no thread can be started; the node tries again later
-            self.problem = f"the name {host!r} can't be looked up: {error}"
-            self.done.set()
-
-    def _run(self, host: str, port: int) -> None:
-        try:
-            self.targets = resolve(host, port)
-        except (OSError, UnicodeError) as error:
-            self.problem = f"the name {host!r} can't be resolved: {reason(error)}"
-        finally:
-            self.done.set()
-
-    def join(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the thread to end."""
-        self._thread.join(timeout)
 
 
 def numeric(host: str, port: int) -> list[Target]:
@@ -76,6 +44,15 @@ def resolve(host: str, port: int, flags: int = 0) -> list[Target]:
     """Look up the addresses of a host name. Blocks."""
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags | socket.AI_NUMERICSERV)
     return list(dict.fromkeys((family, target) for family, _, _, _, target in found))
+
+
+def look_up(host: str, port: int) -> list[Target]:
+    """Return the socket addresses of a host. Blocks if the name has to be looked up, possibly for a long time. Raises
+    `ReplidictError` if it can't be resolved."""
+    try:
+        return numeric(host, port) or resolve(host, port)
+    except (OSError, UnicodeError) as error:
+        raise ReplidictError(f"the name {host!r} can't be resolved: {reason(error)}") from error
 
 
 def reason(error: BaseException | None) -> str:
@@ -172,28 +149,23 @@ class SocketConnection:
                 sent = self.sock.send(self._on_wire)
                 self.taken += sent
                 self._on_wire = b"" if sent == len(self._on_wire) else memoryview(self._on_wire)[sent:]
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError:
             pass
         self.wants_write = bool(self._frames or self._on_wire)
 
     def _chunk(self) -> bytes | memoryview:
         """Take the data for one write from the queue. Small frames are joined, and large ones are sliced."""
-        frames = self._frames
-        first = frames.popleft()
-        if len(first) > CHUNK_BYTES:
-            first = memoryview(first)
-            frames.appendleft(first[CHUNK_BYTES:])
-            self.queued -= CHUNK_BYTES
-            return first[:CHUNK_BYTES]
-        self.queued -= len(first) + FRAME_OVERHEAD
-        if not frames:
-            return first
-        parts, size = [first], len(first)
-        while frames and size + len(frames[0]) <= CHUNK_BYTES:
-            parts.append(frames.popleft())
-            size += len(parts[-1])
-            self.queued -= len(parts[-1]) + FRAME_OVERHEAD
-        return b"".join(parts)
+        parts, room = list[memoryview](), CHUNK_BYTES
+        while self._frames and room:
+            first = memoryview(self._frames.popleft())
+            parts.append(first[:room])
+            if len(first) > room:
+                self._frames.appendleft(first[room:])
+            else:
+                self.queued -= FRAME_OVERHEAD
+            room -= len(parts[-1])
+        self.queued -= CHUNK_BYTES - room
+        return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
 class Listener:
@@ -256,7 +228,7 @@ class Listener:
             except OSError:  # some systems raise this if the other end has already closed the connection
                 sock.close()
                 continue
-            self._on_call(sock, remote[0])
+            self._on_call(closed_in_child(sock), remote[0])
 
 
 def listening(address: str, listen: str | None = None) -> list[socket.socket]:
@@ -266,12 +238,10 @@ def listening(address: str, listen: str | None = None) -> list[socket.socket]:
     where = f"can't listen on {address}" if listen is None else f"can't listen on {listen}, which listen= names"
     elsewhere = f"if others reach this node at {address} all the same, add listen='0.0.0.0:{port}' (--listen)"
     try:
-        targets = numeric(host, port) or resolve(host, port)
-    except (OSError, UnicodeError) as error:
-        raise ReplidictError(
-            f"{where}: the name {host!r} can't be resolved ({reason(error)}): check the name, or "
-            + ("give an IP address" if listen else elsewhere)
-        ) from error
+        targets = look_up(host, port)
+    except ReplidictError as error:
+        advice = "give an IP address" if listen else elsewhere
+        raise ReplidictError(f"{where}: {error}: check the name, or {advice}") from error
     sockets: list[socket.socket] = []
     failed: OSError | None = None
     for family, target in targets:
@@ -322,15 +292,15 @@ def _listener(family: socket.AddressFamily, target: Any) -> socket.socket:
     return sock
 
 
-def dial(target: Target) -> socket.socket:
-    """Return a socket that is connecting to `target`. Raises `OSError` if that fails immediately."""
-    sock = socket.socket(target[0], socket.SOCK_STREAM)
+def dial(target: Target, timeout: float = 0.0) -> socket.socket:
+    """Return a socket that is connected to `target` or, without a timeout, still connecting. Raises `OSError` if that
+    fails, or `TimeoutError` after `timeout` seconds."""
+    sock = closed_in_child(socket.socket(target[0], socket.SOCK_STREAM))
     try:
-        sock.setblocking(False)
+        sock.settimeout(timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        code = sock.connect_ex(target[1])
-        if code not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR):
-            raise socket_error(code)
+        with suppress(BlockingIOError, InterruptedError):
+            sock.connect(target[1])
     except BaseException:
         sock.close()
         raise
@@ -414,7 +384,7 @@ class Traffic:
         if session.tls is None and len(sealed) <= CHUNK_BYTES:
             try:
                 sent = connection.sock.send(sealed)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError:
                 pass
             except OSError as error:
                 self._lose(connection, error)
@@ -448,11 +418,6 @@ class Traffic:
             connection.sock.close()
             yield connection
 
-    def abandon(self) -> None:
-        """Called in a forked child: close the file descriptors, without sending anything."""
-        for connection in self.connections.values():
-            connection.sock.close()
-
     def _on_event(self, fd: int, mask: int) -> None:
         connection = self.connections.get(fd)
         if connection is None or connection.dead:
@@ -483,7 +448,7 @@ class Traffic:
         room = READ_BYTES_UNAUTHENTICATED if connection.node is None else READ_BYTES
         try:
             count = connection.sock.recv_into(self._scratch, room)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError:
             return
         except OSError as error:
             self._lose(connection, error)

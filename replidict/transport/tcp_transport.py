@@ -8,20 +8,20 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol
 
-import msgspec
 from pysyncobj.node import Node
 from pysyncobj.poller import Poller
 from pysyncobj.transport import Transport
 from typing_extensions import override
 
 from replidict.logging_thread import Logger, LogThrottle
+from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request
 from replidict.protocol.peer_messages import MembersAre, Message, encode
-from replidict.security import Security, split_address
-from replidict.transport.admission import Clients, UnauthenticatedConnections
-from replidict.transport.dialing import ROUND_INTERVAL, Dialing, Pair, Probes
+from replidict.security import Security
+from replidict.transport.admission import Clients, crowded_out
+from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair
 from replidict.transport.framing import TAG_BYTES, frame
-from replidict.transport.handshake import CLOSE, OPENED, PING, NodeIdentity, Opened, SessionState, WireSession
+from replidict.transport.handshake import CLOSE, OPENED, PING, Hello, NodeIdentity, Opened, SessionState, WireSession
 from replidict.transport.sockets import HANDSHAKE_TIMEOUT, Listener, SocketConnection, Traffic
 from replidict.version import Release
 
@@ -43,7 +43,7 @@ from replidict.version import Release
 
 logger = Logger(__name__)
 
-PING_INTERVAL = 0.5  # send a ping to a peer if nothing else was sent to it for this many seconds
+PING_INTERVAL = 0.5  # send a ping to a peer or waiting client if nothing else was sent to it for this many seconds
 SILENCE_TIMEOUT = 2.0  # disconnect a peer if nothing was received from it for this many seconds
 
 
@@ -101,11 +101,9 @@ class TcpTransport(Transport):
         self._peers: dict[str, Pair] = {}
         self._traffic = Traffic(poller, clock, heard=self._hear, moved=self._moved, ended=self._ended)
         self._connections = self._traffic.connections
-        self._unauthenticated = UnauthenticatedConnections()
-        self._probes = Probes(poller, security.loopback_only, sync_obj.peer_refused)
         self._announced: dict[str, SocketConnection] = {}  # the connections that the engine knows of, by address
         self._log_throttle = LogThrottle(identity.address)
-        self._dialing = Dialing(self._add, self._log_throttle)
+        self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle)
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
         self._ping = frame(PING, self._tag_bytes)
@@ -116,7 +114,6 @@ class TcpTransport(Transport):
         self._destroyed = False
         self._cut = frozenset[str]()
         for node in other_nodes:
-            split_address(node.id)
             self.addNode(node)
         self._listener = Listener(identity.address, listen, poller, clock, self._on_call, self._log_throttle)
 
@@ -126,7 +123,7 @@ class TcpTransport(Transport):
     def addNode(self, node: Node) -> None:
         """Accept connections from a node, and connect to it if that is this side's task (see `dialing`)."""
         if not self._destroyed and node.id != self._me.address and node.id not in self._peers:
-            self._peers[node.id] = Pair(self._me.address, node, self._security.loopback_only, self._clock())
+            self._peers[node.id] = Pair(self._me.address, node, self._clock())
             self._tick_by(float("-inf"))
 
     @override
@@ -134,7 +131,7 @@ class TcpTransport(Transport):
         """Disconnect a node, and refuse it from now on."""
         self.close_peer(node)
         peer = self._peers.pop(node.id, None)
-        self._probes.cancel(node.id)
+        self._dialing.probes.pop(node.id, None)
         if peer is not None and peer.calling is not None:
             self._traffic.fail(peer.calling, "dropped", "it is no member any more")
 
@@ -164,11 +161,9 @@ class TcpTransport(Transport):
         if connection is None or (connection.wants_write and connection.full):
             return False
         if message is not self._encoded[0]:
-            if not isinstance(message, msgspec.Struct):
-                raise TypeError(f"not a message: {type(message)}")
             self._encoded = message, frame(encode(message), self._tag_bytes)
         framed = self._encoded[1]
-        if len(framed) + self._tag_bytes > self._max_frame_bytes + 4:
+        if len(framed) + self._tag_bytes > FRAME_MAX + 4:
             logger.error("%s: a message of %d bytes is too large to send", self._me.address, len(framed))
             return False
         self._traffic.queue(connection, framed)
@@ -178,14 +173,15 @@ class TcpTransport(Transport):
         """Check whether a process still listens at the address of a node that closed its connection."""
         peer = self._peers.get(node.id)
         if peer is not None and peer.live is None and node.id not in self._cut and not self._destroyed:
-            self._probes.begin(node.id)
+            self._dialing.probe(node.id)
             self.due = float("-inf")
 
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
         self._encoded = (None, b"")
         self._bury()
-        self._probes.tick(now)
+        for address in self._dialing.take_refused():
+            self._engine.peer_refused(address)
         paused = now - self._last_tick - PING_INTERVAL
         self._last_tick = now
         if paused > 0:
@@ -197,8 +193,8 @@ class TcpTransport(Transport):
         if now >= self._wake and not self._destroyed:
             self._look_at_all(now)
         self.due = self._wake
-        if self._probes.under_way:
-            self.due = min(self.due, now + ROUND_INTERVAL)  # check often, because a probe may end before its deadline
+        if self._dialing.probes:
+            self.due = min(self.due, now + PROBE_INTERVAL)
 
     def _look_at_all(self, now: float) -> None:
         self._wake = now + PING_INTERVAL
@@ -207,7 +203,7 @@ class TcpTransport(Transport):
             self._attend(connection, now)
         for peer in list(self._peers.values()):
             if peer.should_call(now) and not self._dialing.call(peer, now):
-                self._wake = min(self._wake, peer.route.due)
+                self._wake = min(self._wake, peer.due)
         self._log_throttle.tick(now)
         self._security.warn_of_end(self._me.address, now)
         self._bury()
@@ -230,20 +226,12 @@ class TcpTransport(Transport):
         self.setOnNodeDisconnectedCallback(None)
         for peer in list(self._peers.values()):
             self.dropNode(peer.node)
-        self._probes.close()
         self._listener.close()
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
         self._bury()
         self.due = self._wake = float("inf")
-        self._dialing.close(self._probes.lookups)
-
-    def abandon(self) -> None:
-        """Called in a forked child: close the file descriptors, without sending anything."""
-        self._destroyed = True
-        self.due = float("inf")
-        self._probes.abandon()
-        self._traffic.abandon()
+        self._dialing.close()
 
     # -- connections ------------------------------------------------------------------------------------------------
 
@@ -275,7 +263,6 @@ class TcpTransport(Transport):
         self._traffic.say(connection)
         session, now = connection.session, self._clock()
         if session.is_client:
-            self._unauthenticated.gone(connection)
             self.clients.come(connection, now)
             return
         if session.farewell is not None:
@@ -290,8 +277,7 @@ class TcpTransport(Transport):
         if peer.live is not None:
             self._traffic.fail(peer.live, "replaced", "the peer made a new one")
         self._tell_lost(address)
-        self._probes.cancel(address)
-        self._unauthenticated.gone(connection)
+        self._dialing.probes.pop(address, None)
         if peer.calling is not None and peer.calling is not connection:
             self._traffic.fail(peer.calling, "replaced", "the peer made one first")
         peer.opened(connection, now)
@@ -318,15 +304,15 @@ class TcpTransport(Transport):
         self._traffic.queue(connection, framed)
         self._traffic.queue(connection, frame(CLOSE, self._tag_bytes))
         if not connection.dead:
+            if connection.client is not None:
+                self._make_room()
             self._forget(connection)
             connection.parting = True
             connection.deadline = self._clock() + HANDSHAKE_TIMEOUT
             self._tick_by(connection.deadline)
-            self._come(connection)
 
     def _forget(self, connection: SocketConnection) -> None:
-        """Remove a connection from the unauthenticated connections, from the clients and from `Pair.coming`."""
-        self._unauthenticated.gone(connection)
+        """Remove a connection from the clients and from `Pair.coming`."""
         hello = connection.session.peer
         peer = self._peers.get(hello.address) if hello is not None else None
         if peer is not None and peer.coming is connection:
@@ -361,12 +347,12 @@ class TcpTransport(Transport):
             else:
                 level = logging.INFO if code == "dropped" or (code == "closed" and brief) else logging.WARNING
                 self._dialing.log(peer, now, level, text)
-            self._wake = min(self._wake, peer.route.due)
+            self._wake = min(self._wake, peer.due)
         if peer.calling is connection:
             peer.calling = None
             if code != "replaced":
                 self._dialing.failed(peer, now, code, f"it refuses this node: {text}" if by_peer else text)
-                self._wake = min(self._wake, peer.route.due)
+                self._wake = min(self._wake, peer.due)
 
     def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed."""
@@ -392,22 +378,23 @@ class TcpTransport(Transport):
         """Close one connection if it has timed out, or send a ping if one is due."""
         if connection.dead:
             return
+        awaited = connection.node is not None
         if connection.client is not None:
-            due = self.clients.check_timeouts(connection.client, self._ping, now)
-        elif connection.node is None:
-            due = connection.deadline
-            if now >= due:
-                what = "no answer" if connection.connecting else "the handshake took too long"
-                self._traffic.fail(connection, "dropped" if connection.parting else "timeout", what)
-        elif now >= connection.heard_at + SILENCE_TIMEOUT:
-            self._traffic.fail(connection, "silent", f"nothing heard for {SILENCE_TIMEOUT:.0f} s")
-            return
+            awaited = self.clients.needs_pings(connection.client)
+            due, code, why = self.clients.deadline(connection.client, now)
+        elif connection.node is not None:
+            due, code = connection.heard_at + SILENCE_TIMEOUT, "silent"
+            why = f"nothing heard for {SILENCE_TIMEOUT:.0f} s"
         else:
-            due = connection.heard_at + SILENCE_TIMEOUT
-            if not connection.wants_write:  # otherwise the queued data shows that this node is alive
-                if now >= connection.sent_at + PING_INTERVAL:
-                    self._traffic.queue(connection, self._ping)
-                due = min(due, connection.sent_at + PING_INTERVAL)
+            due, code = connection.deadline, "dropped" if connection.parting else "timeout"
+            why = "no answer" if connection.connecting else "the handshake took too long"
+        if now >= due:
+            self._traffic.fail(connection, code, why)
+            return
+        if awaited and not connection.wants_write:  # otherwise the queued data shows that this node is alive
+            if now >= connection.sent_at + PING_INTERVAL:
+                self._traffic.queue(connection, self._ping)
+            due = min(due, connection.sent_at + PING_INTERVAL)
         self._wake = min(self._wake, due)
 
     # -- accepting --------------------------------------------------------------------------------------------------
@@ -419,9 +406,7 @@ class TcpTransport(Transport):
             self._key,
             called=called,
             max_frame_bytes=self._max_frame_bytes,
-            may_call=self._may_call,
-            admit=self._admit_as,
-            meet=self._engine.release_refusal,
+            admit=self._admit,
             farewell=self._engine.members_are,
         )
         connection = SocketConnection(sock, session, remote, called, deadline)
@@ -429,25 +414,28 @@ class TcpTransport(Transport):
         self._tick_by(deadline)
         return connection
 
-    def _may_call(self, address: str) -> str | None:
-        if address not in self._peers:
-            return f"{address!r} is no member of the cluster that {self._me.address} is in: add it, or check peers="
-        return None
-
-    def _admit_as(self, address: str, node_id: str) -> tuple[str, str] | None:
-        if (problem := self._engine.identity_refusal(address, node_id)) is not None:
+    def _admit(self, hello: Hello) -> tuple[str, str] | None:
+        """Return why an authenticated node is refused, as (code, text), or None if it is accepted."""
+        address, peer = hello.address, self._peers.get(hello.address)
+        if peer is None:
+            why = f"{address!r} is no member of the cluster that {self._me.address} is in: add it, or check peers="
+            return "member", why
+        if (too_old := self._engine.release_refusal(address, hello.release)) is not None:
+            return "version", too_old
+        if (problem := self._engine.identity_refusal(address, hello.node_id)) is not None:
             return "identity", problem
-        peer = self._peers.get(address)
-        if peer is not None and peer.crossed(self._clock()):
+        if peer.crossed(self._clock()):
             return "crossed", f"{self._me.address} and {address} called each other, and one call is enough"
         return None
 
     def _on_call(self, sock: socket.socket, remote: str) -> None:
         """Handle a connection that the listener has accepted."""
-        self._come(self._add(sock, remote, None, self._clock() + HANDSHAKE_TIMEOUT))
+        self._make_room()
+        self._add(sock, remote, None, self._clock() + HANDSHAKE_TIMEOUT)
 
-    def _come(self, connection: SocketConnection) -> None:
-        victim = self._unauthenticated.come(connection)
+    def _make_room(self) -> None:
+        """Close a connection if there are too many unauthenticated ones for another."""
+        victim = crowded_out(self._connections.values())
         if victim is not None:
             self._traffic.fail(victim, "crowd", "too many connections wait to be accepted")
 
@@ -472,6 +460,3 @@ class NoTransport(Transport):
 
     def tick(self, now: float) -> None:
         """Do nothing: there are no connections."""
-
-    def abandon(self) -> None:
-        """Do nothing: there are no file descriptors to close."""

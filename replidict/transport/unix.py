@@ -27,6 +27,7 @@ from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 from replidict.errors import ReplidictError, StorageError
 from replidict.fork_hooks import open_closed_in_child
 from replidict.operating_system import DIRECTORY, user_id
+from replidict.options import FRAME_MAX
 from replidict.threads import clock
 from replidict.transport.framing import FrameReader, WireError, frame
 
@@ -36,7 +37,6 @@ NAME = "attach"
 PATH_MAX = 100
 """The longest socket path to use, in bytes. Linux accepts up to 107, and other systems up to 103."""
 
-FRAME_MAX = 2**31
 READ_BYTES = 256 * 1024
 FULL_BYTES = 1024 * 1024
 """While more bytes than this are waiting to be sent, the owner of a connection should not queue any more."""
@@ -130,8 +130,9 @@ def await_end(sock: socket.socket, seconds: float) -> None:
 
 
 def accept(listener: socket.socket) -> socket.socket:
-    """Accept the next connection, and return its socket. Raises `OSError` if none is waiting or accepting fails."""
-    return open_closed_in_child(lambda: listener.accept()[0])
+    """Accept the next connection, and return its socket. Raises `OSError` if none is waiting or accepting fails, or if
+    this would have to wait for another thread: a signal handler in that thread may be waiting for the node."""
+    return open_closed_in_child(lambda: listener.accept()[0], wait=False)
 
 
 def _socket() -> socket.socket:
@@ -197,10 +198,11 @@ class UnixConnection:
             if not data:
                 self.dead = True
                 return
-            self._reader.feed(data)
-            while not self.dead and (body := self._reader.next()) is not None:
+            for body in self._reader.cut(data):
                 self._hear(body)
-        except (BlockingIOError, InterruptedError):
+                if self.dead:
+                    return
+        except BlockingIOError:
             pass
         except (OSError, WireError) as error:
             self.dead, self.why = True, str(error)
@@ -228,8 +230,8 @@ class UnixConnection:
                     self._frames.popleft()
                 else:
                     self._frames[0] = memoryview(first)[sent:]
-        except (BlockingIOError, InterruptedError):
-            pass
+        except (BlockingIOError, BrokenPipeError, ConnectionResetError):
+            pass  # if the other end has closed the connection, `_read` notices that after reading its last frames
         except OSError as error:
             self.dead, self.why = True, str(error)
         if self._writes != bool(self._frames) and not self.dead:

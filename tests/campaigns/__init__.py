@@ -1,1 +1,1 @@
-"""Campaigns: real processes under load and faults for minutes, and then the account. See `__main__`."""
+"""Campaigns: run a cluster of real processes under load and faults, then check the results. See `__main__`."""

@@ -1,10 +1,10 @@
-"""Minutes of trouble for real processes, and then the account.
+"""Run a campaign: load a cluster of real processes for minutes, inject faults, then check the results.
 
     python -m tests.campaigns NAME [--seconds 120] [--seed N] [--json FILE]
 
 NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers. Prints
-what happens, and at the end a summary as JSON. Exit status 1 if a promise was broken; `violations` tells which, and
-what led to it.
+each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken; `violations` in the summary
+says which one, and how.
 """
 
 from __future__ import annotations

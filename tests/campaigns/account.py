@@ -1,4 +1,4 @@
-"""What the clients of a campaign were told, and what must follow from it."""
+"""Records the answers that a campaign's clients got, and checks the dict against them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.measure import percentile
 
 
 class Account:
-    """Adds of keys of their own, which must be there once and for all, and the violations that were found."""
+    """The keys that clients have added, each only once, and the violations found so far."""
 
     def __init__(self) -> None:
         self.mutex = threading.Lock()
@@ -23,7 +23,8 @@ class Account:
             self.violations.append(what)
 
     def lost(self, content: dict[str, Any]) -> list[str]:
-        """The keys that were added, and are not there. They are violations, and so are adds that were refused."""
+        """Return the acknowledged keys that are missing from the dict. These count as violations, and so do keys whose
+        `add` was refused but which are there."""
         lost = sorted(key for key, value in self.added.items() if content.get(key) != value)
         strange = sorted(
             key for key in content if key[0] == "a" and key not in self.added and key not in self.maybe_added
@@ -35,7 +36,8 @@ class Account:
         return lost
 
     def adds_up(self, key: str, value: int, acknowledged: int, unknown: int) -> dict[str, int]:
-        """A counter, which must show what was acknowledged, and at most what is unknown besides."""
+        """Check a counter: it must include every acknowledged increment, and may include those with an unknown
+        outcome."""
         found = {"value": value, "acknowledged": acknowledged, "unknown": unknown}
         if not acknowledged <= value <= acknowledged + unknown:
             self.violated(f"{key} does not add up: {found}")
@@ -43,7 +45,7 @@ class Account:
 
 
 def distribution(seconds: Iterable[float]) -> dict[str, float]:
-    """How many there are, and their median, 99th percentile and largest, in milliseconds."""
+    """Return the number of durations, and their median, 99th percentile and maximum in milliseconds."""
     ordered: Sequence[float] = sorted(seconds)
     if not ordered:
         return {"count": 0}

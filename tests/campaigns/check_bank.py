@@ -1,4 +1,4 @@
-"""Money that is moved, duties that are left, seats that are taken: what no state may show. Pure."""
+"""Invariants of a bank, of duty rosters and of seats, which every state of the dict must satisfy. Pure functions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 ACCOUNTS = tuple(f"account {number}" for number in range(8))
 AMOUNT = 100
-"""What each account begins with."""
+"""The initial balance of each account."""
 
 PAIRS = 4
 DUTIES = tuple(f"duty {number}{side}" for number in range(PAIRS) for side in "ab")
@@ -20,18 +20,18 @@ SEAT = "seat "
 
 @dataclass(frozen=True)
 class Transfer:
-    """What one client asked for, and was told."""
+    """A transfer that a client requested, and the outcome that it was told."""
 
     id: str
     source: str
     target: str
     amount: int
     done: bool | None
-    """None: it was told nothing."""
+    """None if the outcome is unknown."""
 
 
 def wrong_with(state: Mapping[str, Any]) -> str | None:
-    """What is wrong with one moment of the dict; None: nothing, or the bank is not open yet."""
+    """Return which invariant a state of the dict violates, or None. A state before the accounts exist is valid."""
     if "account 0" not in state:
         return None
     amounts = [state.get(account) for account in ACCOUNTS]
@@ -45,8 +45,8 @@ def wrong_with(state: Mapping[str, Any]) -> str | None:
 
 
 def check_transfers(content: Mapping[str, Any], transfers: Iterable[Transfer]) -> list[str]:
-    """Each transfer was applied once or never: what is acknowledged is there, what was refused is not, and the accounts
-    hold what all that are there make of them."""
+    """Check that each transfer was applied once or not at all, as its client was told, and that the balances are the
+    sum of the applied transfers."""
     wrong: list[str] = []
     asked = {transfer.id: transfer for transfer in transfers}
     moved = {key.removeprefix(MOVED): value for key, value in content.items() if key.startswith(MOVED)}

@@ -1,5 +1,7 @@
-"""When keys with a ttl, and leases, went: never early, never late, never without a reason. Pure; all times are those of
-one clock, in seconds."""
+"""Checks that keys with a ttl and leases expire neither early nor late, and that nothing else expires.
+
+Pure functions. All times are in seconds, by the same clock.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-LATE_AT_MOST = 0.5  # seconds after its ttl within which a key goes, while there is a leader
-NEAR = 3.0  # seconds after a kill or pause of the leader: what is due then is told apart
+LATE_AT_MOST = 0.5  # seconds that a key may remain after its ttl, while there is a leader
+NEAR = 3.0  # keys that expire within this many seconds after a kill or pause of the leader are counted separately
 
 
 @dataclass(frozen=True)
@@ -19,47 +21,47 @@ class Stored:
     key: str
     ttl: float
     call: float
-    """Before the call."""
+    """The time just before the call."""
     ret: float | None
-    """When it was acknowledged; None: it was not."""
+    """When the write was acknowledged, or None if it was not."""
 
 
 @dataclass(frozen=True)
 class Granted:
-    """A lease, with a key that is attached to it."""
+    """A lease and a key that is attached to it."""
 
     key: str
     ttl: float
     call: float
     died: float | None
-    """When its process was still alive just before its end; None: it lived as long as anybody looked."""
+    """The time just before its process was killed, or None if it was not killed."""
 
 
 @dataclass
 class Expired:
-    """What the keys with a ttl did."""
+    """The result of `check_keys`."""
 
     violations: list[str] = field(default_factory=list)
     early: float = inf
-    """By how many seconds the one that went first outlived its ttl."""
+    """The smallest time by which a key outlived its ttl, in seconds. It is negative if a key expired early."""
     late: list[float] = field(default_factory=list)
-    """Seconds after their ttl, of those that nothing disturbed."""
+    """How many seconds after their ttl the keys expired, except those in `late_disturbed`."""
     late_disturbed: list[float] = field(default_factory=list)
-    """The same, of those that a kill or a pause of the leader may have held up."""
+    """The same for keys that may have been delayed by a kill or a pause of the leader."""
 
 
 Leaderless = Callable[[float, float], float]
-"""For how many seconds at a time there was no leader between two moments, at most."""
+"""Returns the longest time without a leader between two times, in seconds."""
 
 
 def disturbed(due: float, disturbances: Sequence[float]) -> bool:
-    """Whether the leader was killed or paused shortly before this was due."""
+    """Whether the leader was killed or paused shortly before the time `due`."""
     at = bisect_right(disturbances, due + LATE_AT_MOST) - 1
     return at >= 0 and disturbances[at] > due - NEAR
 
 
 def is_late(due: float, went: float | None, looked_until: float, leaderless: Leaderless) -> bool:
-    """Whether what was due went later than allowed, or never although somebody looked."""
+    """Whether a key expired later than allowed, or had not expired when the watchers stopped."""
     end = looked_until if went is None else went
     return end > due + LATE_AT_MOST + leaderless(due, end)
 
@@ -73,7 +75,8 @@ def check_keys(
     *,
     late_allowed: bool = False,
 ) -> Expired:
-    """Each key went no sooner than its ttl after the call, and in time. `gone` says when the first watcher saw it."""
+    """Check that each key expired in time, and no sooner than its ttl after the call. `gone` says when the first
+    watcher saw a key expire."""
     found = Expired()
     for each in stored:
         went = gone.get(each.key)
@@ -107,7 +110,7 @@ def check_leases(
     *,
     late_allowed: bool = False,
 ) -> list[str]:
-    """No lease ends while its process lives, and each ends in time after its death."""
+    """Check that no lease ends while its process lives, and that each ends in time after its process has died."""
     wrong = []
     living_lost = set(lost)
     for each in leases:
@@ -127,7 +130,7 @@ def check_leases(
 
 
 def check_kept(kept: Mapping[str, int], gone: Mapping[str, int]) -> list[str]:
-    """What was made permanent stays. Both say at which revision, and a key may go before it is made permanent."""
+    """Check that no key expired after it had been made permanent. Both arguments map keys to revisions."""
     return [
         f"{key} was made permanent at revision {revision}, and went at {gone[key]}"
         for key, revision in kept.items()

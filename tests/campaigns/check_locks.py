@@ -1,5 +1,7 @@
-"""Locks: one holder at a time, by its own checks; fences that hold; the next one in time. Pure; all times are those of
-one clock, in seconds."""
+"""Checks that a lock has one holder at a time, that fences work, and that the next in line gets the lock in time.
+
+Pure functions. All times are in seconds, by the same clock.
+"""
 
 from __future__ import annotations
 
@@ -10,36 +12,36 @@ from itertools import pairwise
 from math import inf
 
 Window = tuple[float, float, frozenset[int]]
-"""From when to when a fault lasted, and which processes it befell."""
+"""The start and end of a fault, and the pids of the processes that it affected."""
 
-AFTER_DEATH = 2.0  # seconds after its ttl within which the next one has the lock of a holder that died
-ELECTION = 3.0  # seconds that each other fault meanwhile may cost
+AFTER_DEATH = 2.0  # if a holder dies, the next in line must have the lock within the ttl and this many seconds
+ELECTION = 3.0  # seconds that each further fault may add, because of an election
 
 
 @dataclass
 class Hold:
-    """A lock that was acquired, and what its holder found."""
+    """An acquisition of a lock, and the holder's successful checks."""
 
     name: str
     token: int
     pid: int
     wanted: float
     granted: float
-    """When the holder was told."""
+    """When `acquire` returned."""
     passed: list[float] = field(default_factory=list)
-    """Before each check that passed."""
+    """The time just before each check that passed."""
     released: float | None = None
-    """Before the release, if that succeeded."""
+    """The time just before a successful release."""
 
     @property
     def sure_until(self) -> float | None:
-        """Up to when it surely held the lock; None: no check passed."""
+        """The last time at which the process certainly held the lock, or None if no check passed."""
         return max(self.passed, default=None)
 
 
 @dataclass(frozen=True)
 class Wait:
-    """A request that waited for a lock, whatever came of it."""
+    """A request for a lock, whether or not it was granted."""
 
     name: str
     pid: int
@@ -48,7 +50,7 @@ class Wait:
 
 
 def check_holders(holds: Iterable[Hold]) -> list[str]:
-    """No two holders of a lock whose checks passed overlap, and later ones have larger tokens."""
+    """Check that the checks of two holders never pass at the same time, and that later holders have larger tokens."""
     wrong: list[str] = []
     by_name: defaultdict[str, list[Hold]] = defaultdict(list)
     tokens: dict[int, Hold] = {}
@@ -73,7 +75,7 @@ def check_holders(holds: Iterable[Hold]) -> list[str]:
 
 
 def check_fences(writes: Mapping[int, tuple[str, int]]) -> list[str]:
-    """In the order of the log, no fenced write comes after one with a larger token. `writes`: name and token, by
+    """Check that no fenced write follows one with a larger token. `writes` has the lock's name and the token by
     revision."""
     wrong, largest = [], dict[str, int]()
     for revision in sorted(writes):
@@ -85,7 +87,7 @@ def check_fences(writes: Mapping[int, tuple[str, int]]) -> list[str]:
 
 
 class Succession:
-    """Who had each lock after whom."""
+    """The holders of each lock, in order."""
 
     def __init__(self, holds: Sequence[Hold], waits: Iterable[Wait], windows: Sequence[Window]) -> None:
         self._windows = windows
@@ -101,18 +103,19 @@ class Succession:
             yield from zip(held, [*held[1:], None], strict=True)
 
     def _waited(self, name: str, since: float, until: float) -> bool:
-        """Whether a process that nothing befell waited for this lock all the time."""
+        """Whether some process waited for the lock during the whole time, and no fault affected it."""
         return any(
             wait.since < since and wait.until > until and not self._faults(since, until, wait.pid)
             for wait in self._waits[name]
         )
 
     def _faults(self, since: float, until: float, pid: int | None = None) -> int:
-        """How many faults there were then, of this process or of any."""
+        """Return the number of faults during that time, of the process `pid` or of any."""
         return sum(begin < until and end > since and (pid is None or pid in pids) for begin, end, pids in self._windows)
 
     def after_release(self) -> list[float]:
-        """Seconds from a release until the next one, which waited, was told; without those that a fault touched."""
+        """Return the seconds from each release until the next holder, which was already waiting, had the lock.
+        Handovers near a fault are left out."""
         return [
             then.granted - hold.released
             for hold, then in self._next()
@@ -123,8 +126,8 @@ class Succession:
         ]
 
     def after_death(self, deaths: Mapping[int, float], ttl: float) -> tuple[list[float], list[str]]:
-        """Seconds from the death of a holder until the next one was told, and what took too long though somebody
-        waited."""
+        """Return the seconds from each holder's death until the next holder had the lock, and a message for each time
+        that this took too long although a process was waiting."""
         took, wrong = [], []
         for hold, then in self._next():
             died = deaths.get(hold.pid)

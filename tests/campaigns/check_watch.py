@@ -1,4 +1,4 @@
-"""What watchers were told: the same, whole, in order, once, and all of it. Pure."""
+"""Checks that all watchers get the same changes: every change once, complete and in order. Pure functions."""
 
 from __future__ import annotations
 
@@ -8,47 +8,47 @@ from dataclasses import dataclass, field
 from typing import Any
 
 Events = list[list[Any]]
-"""Lists of kind, key, value and previous."""
+"""Each event is a list of kind, key, value and previous value."""
 
 State = dict[str, Any]
 
 
 @dataclass
 class Telling:
-    """What one watch delivered, in order."""
+    """What a watch delivered, in order."""
 
     name: str
     wants: Callable[[str], bool] | None = None
-    """Which keys it watches; None: all."""
+    """Whether a key is watched; None if all are."""
     told: list[tuple[int, str, Events]] = field(default_factory=list)
-    """Revision, kind and events of each change."""
+    """The revision, kind and events of each change."""
     after: int | None = None
-    """The revision that it begins behind; None: it begins with what it is told first."""
+    """The revision after which the watch begins, or None if it begins with the first change that it delivers."""
     until: int | None = None
-    """The revision up to which everything was delivered at the end, if the watch could say so."""
+    """The revision up to which everything had been delivered at the end, if that is known."""
 
     def keys(self, events: Events) -> Events:
-        """Those events that this watch is told."""
+        """Return the events whose keys are watched."""
         return events if self.wants is None else [event for event in events if self.wants(event[1])]
 
 
 @dataclass(frozen=True)
 class Write:
-    """A command: its id is in each value that it stored, with the number of keys that it changed."""
+    """A command. Each value that it stored contains its id and the number of keys that it changed."""
 
     id: str
     revision: int | None = None
-    """What the client was told; None: it was told nothing of it."""
+    """The revision that the client got, or None if it got none."""
 
 
 class Truth:
-    """What happened, as all watches of everything tell it together."""
+    """The history of the dict, reconstructed from all watches of all keys."""
 
     def __init__(self, tellings: Iterable[Telling]) -> None:
         self.violations: list[str] = []
         self.log: dict[int, Events] = {}
         self.states: dict[int, tuple[str, State]] = {}
-        """Snapshots, by revision: who was told, and what."""
+        """For each revision with a snapshot: the name of the watch that delivered it, and the state."""
         self._teller: dict[int, str] = {}
         for telling in tellings:
             for revision, kind, events in telling.told if telling.wants is None else ():
@@ -70,8 +70,11 @@ class Truth:
             self.violations.append(f"{name} and {other} were told different snapshots of revision {revision}")
 
     def _fold(self) -> Callable[[int], State | None]:
-        """Check each change and snapshot against the state before it; returns what gives the state at a revision of a
-        snapshot or at the end, None where it is not known."""
+        """Check each change and snapshot against the state before it.
+
+        Returns a function that gives the state at the revision of a snapshot or at the last one, or None if it is
+        unknown.
+        """
         state: State | None = {} if 1 in self.log else None
         kept: dict[int, State] = {}
         last = max([*self.log, *self.states], default=0)
@@ -94,7 +97,7 @@ class Truth:
 
 
 def fold(state: State, events: Events, what: str) -> list[str]:
-    """Apply a change to a state; returns where it does not fit."""
+    """Apply a change to a state. Returns a message for each event whose previous value is wrong."""
     wrong = []
     for kind, key, value, previous in events:
         if state.get(key) != previous:
@@ -107,7 +110,7 @@ def fold(state: State, events: Events, what: str) -> list[str]:
 
 
 def check_telling(telling: Telling, truth: Truth) -> list[str]:
-    """One watch was told each change that it wants, once, in order, whole, and nothing else."""
+    """Check that a watch delivered each change of its keys once, complete and in order, and nothing else."""
     wrong: list[str] = []
     last, state = telling.after, None if telling.after != 0 else dict[str, Any]()
     wanted = sorted(revision for revision, events in truth.log.items() if telling.keys(events))
@@ -139,8 +142,10 @@ def check_telling(telling: Telling, truth: Truth) -> list[str]:
 
 
 def check_writes(truth: Truth, acknowledged: Iterable[Write], refused: Iterable[str]) -> tuple[list[str], int]:
-    """Each command is whole and happened once, if it was acknowledged; never, if it was refused. Returns what is wrong,
-    and how many acknowledged ones nobody saw happen because nobody looked."""
+    """Check that each acknowledged command was applied once and as a whole, and that no refused one was applied.
+
+    Returns the errors, and the number of acknowledged commands that no watch could have seen.
+    """
     wrong: list[str] = []
     seen: defaultdict[str, list[int]] = defaultdict(list)
     for revision, events in truth.log.items():
@@ -166,7 +171,7 @@ def check_writes(truth: Truth, acknowledged: Iterable[Write], refused: Iterable[
 
 
 def check_final(truth: Truth, content: State) -> list[str]:
-    """What the changes make is what the dict holds in the end."""
+    """Check that the changes add up to the final content of the dict."""
     made = truth.states_at(truth.last)
     if made is None:
         return ["nobody was told the last change"]

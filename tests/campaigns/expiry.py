@@ -1,9 +1,10 @@
-"""Expiry: keys with a ttl and leases on every node, while leaders are killed every two seconds, and paused.
+"""Keys with a ttl and leases on every node, while leaders are killed and paused.
 
-It begins without a fault; then leaders are killed; then they are paused for three seconds; then one node has two busy
-loops, while leaders are killed. A violation is a key that goes before its ttl is over, counted from before the call, or
-later than half a second after it while there is a leader; a lease that ends though its
-process lives, or does not end in time after its death; a key that was made permanent, and goes.
+The campaign begins without faults. Then leaders are killed, one every two seconds, then they are paused for three
+seconds each, and finally leaders are killed while one node's process runs two busy loops. These are violations: a key
+expires before its ttl is over, counted from before the call, or more than half a second after that although there is a
+leader; a lease ends while its process lives, or doesn't end in time after its death; a key expires after it was made
+permanent.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ TTLS = (0.5, 1.0, 3.0, 6.0)
 LEASE_TTL = 10.0  # the default
 EVERY = 2.0  # seconds between two kills
 PAUSED = 3.0
-THREADS = 2  # that store keys, in each process
-PAUSE = 0.1  # seconds between two keys of one thread, on average
+THREADS = 2  # threads that store keys, in each process
+PAUSE = 0.1  # mean number of seconds between two keys of a thread
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
 def loops(work: Work, ttls: list[float]) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Threads that store keys, one that has leases, and a watch of everything."""
+    """Return threads that store keys, one that holds a lease, and a watch of all keys."""
     watch = work.d.watch()
     return (
         [partial(store, work, number, ttls) for number in range(THREADS)],
@@ -45,7 +46,7 @@ def loops(work: Work, ttls: list[float]) -> tuple[list[Callable[[], None]], list
 
 
 def store(work: Work, number: int, ttls: list[float]) -> None:
-    """Keys with a ttl, each of its own; some are made permanent before it is over."""
+    """Store new keys with a ttl. Some are made permanent before they expire."""
     d, rng, count = work.d, work.rng, 0
     while not work.stopping.is_set():
         work.pause(PAUSE)
@@ -59,7 +60,7 @@ def store(work: Work, number: int, ttls: list[float]) -> None:
 
 
 def hold(work: Work) -> None:
-    """A lease with a key, as long as this process lives; and whether it is lost."""
+    """Hold a lease with a key while this process lives, and note in the journal if it is lost."""
     key = f"l {work.name}"
     lease = None
     while lease is None and not work.stopping.is_set():
@@ -81,7 +82,7 @@ def hold(work: Work) -> None:
 
 
 class Disturbances:
-    """Kills and pauses of the leader, and when they were."""
+    """Kills and pauses leaders, and records when."""
 
     def __init__(self, nodes: list[Process], paused: float, say: Callable[[str], None]) -> None:
         self._nodes, self._paused, self._say = nodes, paused, say
@@ -93,7 +94,7 @@ class Disturbances:
         self.hogs = 0
 
     def kill(self) -> None:
-        """Kill the leader, and have it back before the next one."""
+        """Kill the leader, start it again, and wait until it is ready."""
         victim = leader(self._nodes)
         at = time.monotonic()
         self.deaths[victim.pid] = at
@@ -106,7 +107,7 @@ class Disturbances:
         time.sleep(max(at + EVERY - time.monotonic(), 0.0))
 
     def pause(self) -> None:
-        """Stop the leader's process for a while."""
+        """Pause the leader's process for a while."""
         victim = leader(self._nodes)
         self.times.append(time.monotonic())
         self.pauses += 1
@@ -114,12 +115,12 @@ class Disturbances:
         victim.pause()
         time.sleep(self._paused)
         victim.resume()
-        # What its process does then may be held up by another election.
+        # When it resumes, another election may delay its requests.
         self.times.append(time.monotonic())
         time.sleep(self._paused)
 
     def hog(self, seconds: float) -> None:
-        """Have a follower's process run two busy loops, while leaders are killed."""
+        """Run two busy loops in a follower's process, and kill leaders meanwhile."""
         hogged = next(node for node in self._nodes if node is not leader(self._nodes))
         self._say(f"{time.monotonic() - self.start:6.1f} s  two busy loops in {hogged.path.name}")
         hogged.do("run", WORK, "hog", 2, seconds)
@@ -128,12 +129,12 @@ class Disturbances:
         while time.monotonic() < end:
             if leader(self._nodes) is hogged:
                 self.times.append(time.monotonic())
-                hogged.call("transfer_leadership")  # it is not to be killed: its holder is to live
+                hogged.call("transfer_leadership")  # don't kill this process: its lease must not end
             else:
                 self.kill()
 
     def between_kills(self) -> float:
-        """The median of the time between two kills that follow each other."""
+        """Return the median time between two successive kills."""
         gaps = [b - a for a, b in zip(self.kills, self.kills[1:], strict=False)]
         return round(median(gaps), 2) if gaps else 0.0
 
@@ -147,7 +148,7 @@ def run(
     paused: float = PAUSED,
     late_allowed: bool = False,
 ) -> dict[str, Any]:
-    """One campaign: the summary. What is late counts as a violation unless that is allowed."""
+    """Run the campaign and return its summary. If `late_allowed`, a key that expires too late is no violation."""
     account, journals = Account(), root / "journals"
     with ExitStack() as stack:
         busy = stack.enter_context(Busyness())
@@ -178,7 +179,8 @@ def run(
 
 
 def without_leader(noted: Journals) -> Leaderless:
-    """How long nothing was acknowledged to anybody: while there is a leader, something always is."""
+    """Return a function that estimates how long there was no leader: the longest time in which no call was
+    acknowledged. While there is a leader, some call always is."""
     moments = sorted(call.ret for call in noted.calls if call.ok and call.ret is not None)
 
     def longest(since: float, until: float) -> float:
@@ -189,7 +191,7 @@ def without_leader(noted: Journals) -> Leaderless:
 
 
 def checked(account: Account, noted: Journals, disturbances: Disturbances, late_allowed: bool) -> dict[str, Any]:
-    """All checks; what is found goes to the account, and figures are returned."""
+    """Add all violations to the account, and return the figures for the summary."""
     gone: dict[str, float] = {}
     gone_at: dict[str, int] = {}
     for note in noted.notes:

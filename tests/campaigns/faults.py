@@ -1,4 +1,4 @@
-"""What befalls the nodes of a campaign, one thing at a time, and how soon they serve again."""
+"""Injects faults into a campaign's nodes, one at a time, and measures how soon all nodes serve again."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.campaigns.account import Account, distribution
 from tests.clusters import wait_until
 from tests.processes import Network, Process, leader
 
-SERVED_WITHIN = 10.0  # seconds after the end of a fault, once all dicts are open
-CHANGE_WITHIN = 60.0  # seconds for a change of the members
+SERVED_WITHIN = 10.0  # seconds after all dicts are open again
+CHANGE_WITHIN = 60.0  # seconds to add or remove a member
 
 
 class Faults:
-    """What can befall the nodes: one thing at a time, for a while, then it ends."""
+    """The kinds of faults. Each function in `kinds` injects a fault, waits, and repairs it."""
 
     def __init__(self, nodes: list[Process], network: Network, rng: random.Random, lasting: Sequence[float]) -> None:
         self._network = network
@@ -30,9 +30,9 @@ class Faults:
         self._rng = rng
         self._nodes = nodes
         self.deaths: dict[int, float] = {}
-        """When each process that was killed was still alive, by its pid."""
+        """For each process that was killed, by its pid: the time just before the kill."""
         self.windows: list[tuple[float, float, frozenset[int]]] = []
-        """From when to when processes were dead, stopped or cut off, and which."""
+        """The start and end of each fault, and the pids of the processes that were killed, paused or isolated."""
         self.kinds: dict[str, Callable[[], None]] = {
             "kill one": lambda: self._kill([rng.choice(nodes)]),
             "kill the leader": lambda: self._kill([leader(nodes)]),
@@ -48,18 +48,18 @@ class Faults:
         }
 
     def with_changes_of_members(self) -> Faults:
-        """Add that a node is removed, its disk wiped, and joins again."""
+        """Also replace members: remove one, delete its directory, and let it join again."""
         self.kinds["replace one"] = lambda: self._replace(self._rng.choice(self._nodes))
         return self
 
     def only(self, *kinds: str) -> Faults:
-        """Let nothing but these happen."""
+        """Use only these kinds of faults."""
         self.kinds = {kind: self.kinds[kind] for kind in kinds}
         return self
 
     @contextmanager
     def _for_a_while(self, nodes: list[Process]) -> Iterator[None]:
-        """Note that something befalls these meanwhile."""
+        """Record a fault of these nodes that lasts as long as this context."""
         began, pids = time.monotonic(), frozenset(node.pid for node in nodes)
         yield
         self.windows.append((began, time.monotonic(), pids))
@@ -114,7 +114,7 @@ class Faults:
 
 
 class Trouble:
-    """Faults, one after the other, until the time is over; and what they cost."""
+    """Injects one fault after the other, and records how long the nodes take to recover."""
 
     def __init__(self, nodes: list[Process], faults: Faults, account: Account, say: Callable[[str], None]) -> None:
         self.recoveries: defaultdict[str, list[float]] = defaultdict(list)
@@ -122,8 +122,8 @@ class Trouble:
         self.start = time.monotonic()
 
     def plan(self, seconds: float, plan: Sequence[str], rng: random.Random) -> Iterator[tuple[str, float]]:
-        """Have faults happen: those of the plan, however long that takes, or without one any, for so long. Yields each
-        and when it began, once all nodes serve again."""
+        """Inject the faults of `plan`, however long that takes, or random ones for `seconds` if it is empty. Yields
+        each fault and its start time once all nodes serve again."""
         left, within = list(plan), inf if plan else SERVED_WITHIN
         while left if plan else time.monotonic() - self.start < seconds:
             time.sleep(rng.uniform(0.3, 1.0) if plan else rng.uniform(0.5, 2.5))
@@ -138,7 +138,8 @@ class Trouble:
             yield kind, began
 
     def summary(self) -> dict[str, dict[str, float]]:
-        """How often each fault happened, and how many seconds it took at most until all nodes served again."""
+        """For each kind of fault, return how often it was injected, and the longest time until all nodes served
+        again."""
         return {
             kind: {"count": len(times), "all served again, at most": round(max(times), 2)}
             for kind, times in sorted(self.recoveries.items())
@@ -146,8 +147,8 @@ class Trouble:
 
 
 def served_again(nodes: list[Process]) -> tuple[float, float]:
-    """Seconds until a write was acknowledged on every node, from now, and from when all processes had opened their
-    dicts; infinite if one was not within the time allowed."""
+    """Return how long it takes until every node has acknowledged a write: from now, and from the time when all
+    processes have opened their dicts. Both are infinite if a write fails."""
     start = time.monotonic()
     for node in nodes:
         node.wait_open()
@@ -159,13 +160,13 @@ def served_again(nodes: list[Process]) -> tuple[float, float]:
 
 
 def longest_gap(began: float, moments: Sequence[float]) -> float:
-    """The longest time without any of these, from the beginning to the last."""
+    """Return the longest time between two successive moments, counting `began` as the first."""
     return max((b - a for a, b in pairwise([began, *moments])), default=0.0)
 
 
 class Busyness:
-    """How busy the machine is: by how much longer than it asked for a thread sleeps. A figure that is late says nothing
-    of replidict if the machine was late itself."""
+    """Measures how busy the machine is, by how late a thread wakes from a short sleep. If the machine was slow, slow
+    answers say nothing about replidict."""
 
     def __init__(self) -> None:
         self._late: list[float] = []
@@ -187,7 +188,7 @@ class Busyness:
         self._thread.join()
 
     def summary(self) -> dict[str, float]:
-        """The load now, and how late the thread woke."""
+        """Return the system's load average and how late the thread woke."""
         late = distribution(self._late)
         return {
             "load": round(os.getloadavg()[0], 1),

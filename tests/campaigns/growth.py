@@ -1,10 +1,8 @@
-"""Growth: a cluster grows from one node, replaces each of them once, and shrinks again, under load from every living
-node and with kill -9s in between.
+"""A cluster grows from one node, replaces its nodes, and shrinks again, while every node writes and members are killed.
 
-A violation is an acknowledged write that is lost, a refused one that is there, nodes that differ, a node that was
-removed and did not stop by itself, or a write that took longer than `stall` seconds while there were a majority and its
-leader. (What is wanted is two election timeouts, one second; the summary has the figure. The bound is wider, so that a
-busy machine is no reason to fail.)
+These are violations: an acknowledged write is lost; a refused write is there; the nodes differ; a removed node doesn't
+stop by itself; a write takes longer than `stall` seconds although the cluster has a leader and a majority. (The goal is
+two election timeouts, which is one second. The limit is higher, so that the test doesn't fail on a busy machine.)
 """
 
 from __future__ import annotations
@@ -23,19 +21,19 @@ from tests.campaigns.account import Account
 from tests.clusters import wait_until
 from tests.processes import Answer, Process, equal_copies, leader, own_addresses
 
-TIMEOUT = 10.0  # of each operation, seconds
-CHANGE_WITHIN = 60.0  # seconds for a change of the members, whatever befalls it
-CLIENTS = 2  # writers on each node
+TIMEOUT = 10.0  # seconds for each operation
+CHANGE_WITHIN = 60.0  # seconds to add or remove a member, including faults
+CLIENTS = 2  # number of writers on each node
 
 
 class Load(Account):
-    """Writers on every node, and what they were told."""
+    """Writers on every node, and the answers that they got."""
 
     def __init__(self, nodes: list[Process]) -> None:
         super().__init__()
         self.errors: Counter[str] = Counter()
-        self.took: list[tuple[float, float, str]] = []  # call, end and node of each write
-        self.excused: list[tuple[float, float]] = []  # when there was no leader, or no majority, for a good reason
+        self.took: list[tuple[float, float, str]] = []  # start, end and node of each write
+        self.excused: list[tuple[float, float]] = []  # when a fault had cost the leader or the majority
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=self._write, args=(node, f"a{number}.{client}"), daemon=True)
@@ -75,7 +73,7 @@ class Load(Account):
 
     @contextmanager
     def excuse(self) -> Iterator[None]:
-        """Writes that wait meanwhile do so for a good reason."""
+        """Allow writes to take longer during this context."""
         start = time.monotonic()
         try:
             yield
@@ -83,14 +81,15 @@ class Load(Account):
             self.excused.append((start, time.monotonic()))
 
     def stop(self) -> None:
-        """Every write has its answer then."""
+        """Stop the writers, and wait until every write has ended."""
         self._stopping.set()
         for thread in self._threads:
             thread.join(60)
             assert not thread.is_alive(), "every write ends"
 
     def longest(self, *, excused: bool) -> float:
-        """Seconds that a write took at most, of those that had an excuse, or of the others."""
+        """Return the duration of the longest write, either among those that were allowed to take longer or among the
+        others."""
         return max(
             (
                 end - call
@@ -102,7 +101,7 @@ class Load(Account):
 
 
 class Life:
-    """What happens to the cluster, one thing after the other."""
+    """The cluster, and the changes and faults that it goes through."""
 
     def __init__(self, root: Path, most: int, rng: random.Random, say: Callable[[str], None]) -> None:
         addresses = own_addresses(most)
@@ -124,7 +123,8 @@ class Life:
         return self._rng.choice([node for node in self.members if node not in others and node.alive])
 
     def come(self, node: Process, *, killed: bool) -> None:
-        """A node joins, by way of any member, and becomes a voter; perhaps it is killed on the way, once."""
+        """Let a node join through a random member, and wait until it is a voter. If `killed`, kill it once while it
+        joins."""
         began = time.monotonic()
         node.join(str(self._asked(node).address))
         if killed:
@@ -142,7 +142,7 @@ class Life:
         return [address for address, voter, *_ in answer.value if voter] if answer.ok else []
 
     def go(self, node: Process, *, down: bool) -> None:
-        """A member is removed, by way of another, while it runs or after it was killed; then its disk is wiped."""
+        """Remove a member through another one, and delete its directory. If `down`, the member is killed first."""
         if down:
             with self._kill(node):
                 self.members.remove(node)
@@ -166,7 +166,8 @@ class Life:
 
     @contextmanager
     def _kill(self, node: Process) -> Iterator[None]:
-        """Kill -9; excused until the rest has a leader again, if this one led."""
+        """Kill a member. If that costs the cluster its leader or its majority, writes may take longer until the others
+        have a leader again."""
         led = node.status().get("is_leader", False)
         self.kills["leader" if led else "follower"] += 1
         with self.load.excuse() if led or len(self.members) < 3 else _nothing():
@@ -176,7 +177,7 @@ class Life:
                 leader([each for each in self.members if each.alive])
 
     def trouble(self) -> None:
-        """One member, the leader or any, is killed, and starts again after a moment."""
+        """Kill a member, half of the time the leader, and start it again."""
         node = leader(self.members) if self._rng.random() < 0.5 else self._asked()
         led = node.status().get("is_leader", False)
         with self.load.excuse() if led or len(self.members) < 3 else _nothing():
@@ -190,7 +191,7 @@ class Life:
         self._tell(f"{node.path.name} was killed{', which led,' if led else ''} and is back")
 
     def end(self) -> None:
-        """Whatever happened, no process is left."""
+        """Stop the writers and kill all nodes."""
         self.load.stop()
         for node in self.nodes:
             node.kill()
@@ -211,7 +212,7 @@ def run(
     stall: float = 3.0,
     say: Callable[[str], None] = lambda line: None,
 ) -> dict[str, Any]:
-    """A whole life: the summary. So many of the nodes are replaced, or all."""
+    """Run the campaign and return its summary. `replaced` is the number of nodes to replace, by default all."""
     rng = random.Random(seed)
     life = Life(root, most, rng, say)
     load = life.load

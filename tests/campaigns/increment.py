@@ -1,7 +1,7 @@
-"""Increments of two counters from 64 threads on three nodes, under faults.
+"""64 threads on three nodes increment two counters, under faults.
 
-The end is what was acknowledged, and at most what is unknown besides; no two calls get the same value, and none gets
-less than one that returned before it began.
+The final value must include every acknowledged increment, and may include those with an unknown outcome. No two calls
+may return the same value, and no call may return less than one that had ended before it began.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from tests.campaigns.account import distribution
 from tests.campaigns.run import Campaign
 from tests.campaigns.work import Call, Work, read
 
-THREADS = (22, 21, 21)  # on each node
-PAUSE = 0.03  # seconds between two calls of a thread, on average
+THREADS = (22, 21, 21)  # number of threads on each node
+PAUSE = 0.03  # mean number of seconds between two calls of a thread
 COUNTERS = {"ones": 1, "sevens": 7}
 FAULTS = ("kill one", "kill the leader", "kill two", "kill all", "pause the leader", "cut off the leader")
 
@@ -39,10 +39,10 @@ def count_up(work: Work) -> None:
 
 
 def check_counter(key: str, by: int, calls: Iterable[Call], final: int) -> tuple[list[str], dict[str, int]]:
-    """What is wrong with one counter, and its figures. Pure."""
+    """Return the errors and the figures of one counter. Pure function."""
     wrong: list[str] = []
     values: set[int] = set()
-    returned: list[tuple[float, int]] = []  # of calls that began before this one, and returned
+    returned: list[tuple[float, int]] = []  # end and value of calls that `largest` does not include yet
     acknowledged = unknown = largest = 0
     for call in sorted(calls, key=lambda each: each.call):
         if not call.ok:
@@ -71,7 +71,8 @@ def run(
     say: Callable[[str], None] = lambda line: None,
     plan: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """One campaign: the summary. With a plan it is over when these faults are, in this order."""
+    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
+    injected for `seconds`."""
     with Campaign(
         __name__, root, seed, say, (0.3,) if plan else (0.3, 1.0, 2.0), options={"log_retain": 500}
     ) as campaign:

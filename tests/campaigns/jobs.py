@@ -1,7 +1,7 @@
-"""Eight workers on each of three nodes, which do jobs while nodes and leaders are killed.
+"""Eight workers on each of three nodes process a queue while nodes are killed, paused and cut off.
 
-Each job is done exactly once in the dict, none is lost, and none is held for ever: when the faults are over, the
-workers go on until the queue is empty. A stream that all append to has neither gap nor duplicate.
+Each job must be done exactly once, and none may be lost or stay locked: after the faults, the workers continue until
+the queue is empty. A stream to which all processes append must have no gaps and no duplicates.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ FAULTS = ("kill one", "kill the leader", "kill two", "kill all", "pause the lead
 
 
 def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Threads that put jobs; the workers go on until there are none."""
+    """Return four threads that put jobs until they are stopped, and workers that continue until the queue is empty."""
     return [lambda: put(work)] * 4, [lambda: do(work)] * WORKERS
 
 
 def put(work: Work) -> None:
-    """Put jobs that have a name of their own."""
+    """Put jobs with unique names into the queue, and append the names to the stream."""
     jobs, audit = work.d.queue("jobs/"), work.d.stream("audit/")
     while not work.stopping.is_set():
         name = f"{work.name}/{work.rng.random()}"
@@ -40,7 +40,7 @@ def put(work: Work) -> None:
 
 
 def do(work: Work) -> None:
-    """Do jobs, each with its result in one command."""
+    """Process jobs. One transaction stores a job's result and removes the job from the queue."""
     jobs = work.d.queue("jobs/", ttl=2)
     while not (work.over.is_set() and len(jobs) == 0):
         try:
@@ -59,7 +59,7 @@ def do(work: Work) -> None:
 
 
 def check_done(put_: set[str], done: Sequence[str], left: Sequence[str]) -> list[str]:
-    """What is wrong, from the names of the jobs that were acknowledged, done and left. Pure."""
+    """Return the errors, given the names of the jobs that were acknowledged, done and still queued. Pure function."""
     wrong = [f"{name} was done {times} times" for name, times in Counter(done).items() if times > 1]
     wrong += [f"{name} was lost" for name in sorted(put_ - {*done, *left})]
     wrong += [f"{name} is done, and still in the queue" for name in sorted({*done} & {*left})]
@@ -67,7 +67,7 @@ def check_done(put_: set[str], done: Sequence[str], left: Sequence[str]) -> list
 
 
 def check_stream(appended: dict[int, str], content: dict[int, str]) -> list[str]:
-    """What is wrong with a stream, from what was acknowledged and what is there. Pure."""
+    """Return the errors in a stream, given its acknowledged entries and its content. Pure function."""
     wrong = [f"entry {n} is missing" for n in range(1, max(content, default=0) + 1) if n not in content]
     return wrong + [f"entry {n} is not {name}" for n, name in appended.items() if content.get(n) != name]
 
@@ -80,7 +80,8 @@ def run(
     say: Callable[[str], None] = lambda line: None,
     plan: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """One campaign: the summary. With a plan it is over when these faults are, in this order."""
+    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
+    injected for `seconds`."""
     with Campaign(__name__, root, seed, say, (0.3,) if plan else (0.5, 1.0), options={"log_retain": 500}) as campaign:
         campaign.faults.only(*FAULTS)
         campaign.run(seconds, plan)

@@ -1,9 +1,10 @@
-"""Locks: holders of three locks on every node, which are killed, stopped for longer than the ttl, and cut off.
+"""Locks: threads on every node compete for three locks while nodes are killed, paused for longer than the ttl, and cut
+off.
 
-Each holder checks, and writes with its fence whatever the check says. A violation is two holders whose checks passed at
-one time; a fenced write that comes after one of a later holder; a lock that the next in line does not have within its
-ttl and two seconds after its holder's death; a lock, a waiter or a lease that is left at the end. How long a release
-takes to reach the next in line is reported.
+Each holder checks its lock repeatedly, and each time also writes with its fence, whatever the check says. These are
+violations: the checks of two holders pass at the same time; a fenced write follows one of a later holder; a holder
+dies, and the next in line doesn't get the lock within the ttl plus two seconds; a lock, a waiter or a lease remains at
+the end. The summary says how long it takes from a release until the next in line has the lock.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from tests.processes import Process
 
 NAMES = ("red", "green", "blue")
 TTL = 2.0
-THREADS = 2  # that want locks, in each process
-STEP = 0.01  # seconds between two checks of a holder
+THREADS = 2  # threads that compete for the locks, in each process
+STEP = 0.01  # seconds between two checks by a holder
 FENCED = "fenced "
 FAULTS = (
     "kill one", "kill the leader", "pause one", "pause the leader", "cut off one", "cut off the leader",
@@ -39,7 +40,7 @@ FAULTS = (
 
 
 def loops(work: Work, ttl: float) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Threads that want locks, and a watch of what is written with fences."""
+    """Return threads that compete for the locks, and a watch of the fenced writes."""
     watch = work.d.watch(prefix=FENCED)
     return [partial(hold_locks, work, ttl)] * THREADS, [partial(work.follow, "fenced", watch)]
 
@@ -55,17 +56,17 @@ def hold_locks(work: Work, ttl: float) -> None:
 
 
 def acquire(lock: Lock, seconds: float) -> int | None:
-    """The token; None if it was not to be had."""
+    """Acquire the lock. Returns its token, or None after a timeout."""
     held = lock.held if lock.acquire(timeout=seconds) else None
     return None if held is None else held.token
 
 
 def hold(work: Work, lock: Lock, token: int, seconds: float) -> None:
-    """Check, and write with the fence, again and again."""
+    """For `seconds`, repeatedly check the lock and write with its fence."""
     end, held, last = time.monotonic() + seconds, lock.held, False
     assert held is not None
     while not last:
-        last = time.monotonic() >= end or work.stopping.is_set()  # so one that was stopped too long writes once more
+        last = time.monotonic() >= end or work.stopping.is_set()  # so a holder that was paused writes once more
         before = time.monotonic()
         try:
             held.check()
@@ -81,7 +82,7 @@ def hold(work: Work, lock: Lock, token: int, seconds: float) -> None:
 
 
 def left(d: ReplicatedDict[Any, Any]) -> list[str]:
-    """What is held, waited for or open, as this node's copy says."""
+    """List the locks, waiters and leases in this node's copy."""
     found = [f"{info.name} is held by {info.holder}, with {info.waiters} waiters" for info in d.locks()]
     status = d.status()
     return (
@@ -104,7 +105,7 @@ def run(
     ttl: float = TTL,
     late_allowed: bool = False,
 ) -> dict[str, Any]:
-    """One campaign: the summary. What is late counts as a violation unless that is allowed."""
+    """Run the campaign and return its summary. If `late_allowed`, a lock that is granted too late is no violation."""
     lasting = (ttl + 0.5,) if plan else (0.5, ttl + 0.5, 2 * ttl)
     with Campaign(__name__, root, seed, say, lasting, work={"ttl": ttl}) as campaign:
         campaign.faults.only(*FAULTS)
@@ -115,7 +116,8 @@ def run(
 
 
 def ghosts(nodes: list[Process], ttl: float) -> list[str]:
-    """What is left when nobody wants a lock any more; leases of those that were killed end with their ttl."""
+    """Return the locks, waiters and leases that remain when no thread wants a lock any more. Leases of killed processes
+    may last until their ttl ends."""
     found: list[str] = []
 
     def nothing() -> bool:
@@ -130,7 +132,7 @@ def ghosts(nodes: list[Process], ttl: float) -> list[str]:
 
 
 def checked(account: Account, noted: Journals, faults: Faults, ttl: float, late_allowed: bool) -> dict[str, Any]:
-    """All checks; what is found goes to the account, and figures are returned."""
+    """Add all violations to the account, and return the figures for the summary."""
     acquired = [call for call in noted.of("acquire") if call.ok and call.value is not None]
     holds = {
         (call.pid, call.value): Hold(call.what["lock"], call.value, call.pid, call.call, call.ret or inf)

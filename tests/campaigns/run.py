@@ -1,4 +1,4 @@
-"""The frame of a campaign whose work is done in the processes of the nodes: how it begins, and how it ends."""
+"""Runs a campaign whose load is generated in the nodes' own processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WORK = "tests.campaigns.work"
 def campaign_of(
     module: str, root: Path, journals: Path, *, work: dict[str, Any] | None = None, **arguments: Any
 ) -> Iterator[list[Process]]:
-    """Three nodes, each a process that runs the loops of this module whenever it is started."""
+    """Start three nodes. Each process runs the loops of `module` whenever it is started."""
     journals.mkdir()
     on_open = [[WORK, "begin", str(journals), module, work or {}]]
     with processes(root, 3, on_open=on_open, **arguments) as nodes:
@@ -29,7 +29,7 @@ def campaign_of(
 
 
 class Campaign:
-    """Three nodes that run the loops of one module, the faults that befall them, and the account."""
+    """Three nodes that run the loops of one module, with fault injection and the checks at the end."""
 
     def __init__(
         self,
@@ -42,7 +42,8 @@ class Campaign:
         options: dict[str, Any] | None = None,
         work: dict[str, Any] | None = None,
     ) -> None:
-        """`lasting`: the seconds that a fault may last. `options` are those of the dicts, `work` goes to the loops."""
+        """`lasting`: the possible durations of a fault, in seconds. `options` are the nodes' `Options`; `work` is
+        passed to the module's `loops`."""
         self.account, self.rng, self.journals, self.elapsed = Account(), random.Random(seed), root / "journals", 0.0
         with ExitStack() as stack:
             self._busy = stack.enter_context(Busyness())
@@ -61,15 +62,15 @@ class Campaign:
         self._open.close()
 
     def run(self, seconds: float, plan: Sequence[str]) -> dict[str, Any]:
-        """Have faults happen for so long, or without regard to time those of the plan. Returns what all nodes hold at
-        the end."""
+        """Inject the faults of `plan`, or random ones for `seconds` if it is empty. Returns the dict's content at the
+        end."""
         for _ in self._trouble.plan(seconds, plan, self.rng):
             pass
         self.elapsed = time.monotonic() - self._trouble.start
         return finish(self.nodes, self.account)
 
     def summary(self, noted: Journals, figures: dict[str, Any]) -> dict[str, Any]:
-        """These figures, with what every campaign reports."""
+        """Return `figures` and what every campaign reports."""
         return {
             "seconds": round(self.elapsed, 1),
             **figures,
@@ -81,8 +82,8 @@ class Campaign:
 
 
 def finish(nodes: list[Process], account: Account, settle: float = 0.0) -> dict[str, Any]:
-    """Have the loops end, then, so many seconds later, those that watch, and return what all nodes hold; what fails is
-    a violation."""
+    """Stop the loops that write, wait `settle` seconds, and stop the watchers. Returns the dict's content. Any error is
+    recorded as a violation."""
     content: dict[str, Any] = {}
     try:
         start_all(nodes)
@@ -96,6 +97,6 @@ def finish(nodes: list[Process], account: Account, settle: float = 0.0) -> dict[
 
 
 def stop(nodes: list[Process], account: Account, *, watchers: bool) -> None:
-    """Have the loops end, or those that watch."""
+    """Stop the watchers, or all other loops."""
     for asked in [node.submit("run", WORK, "stop", watchers) for node in nodes]:
         account.violations += asked.result(90).result()

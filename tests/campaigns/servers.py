@@ -1,8 +1,8 @@
-"""The servers of docs/processes.md, one after the other, under load: a worker is killed every second, and some servers
-recycle theirs. At the end the server is told to end while the load goes on.
+"""Runs each server of docs/processes.md under load, while a worker is killed every second. Some servers also recycle
+their workers. At the end the server is stopped while the load continues.
 
-A violation is a request that the application answers with an error of the dict, and what is one in
-`tests.campaigns.workers`.
+It is a violation if the application answers a request with an error of the dict. The violations of
+`tests.campaigns.workers` count, too.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EVERY = 1.0
 """Seconds between two kills."""
 
 NO_FAULT = ("Died", "Refused", "LockLost")
-"""The server dropped the connection, or took none; a lock may end while its worker waits for a CPU."""
+"""The server dropped or refused the connection, or a worker lost its lock because it waited too long for a CPU."""
 
 WSGI, ASGI = "tests.worker_application:app", "tests.worker_application:asgi"
 GUNICORN = [sys.executable, "-m", "gunicorn", "--workers", "3", "--bind", "ADDRESS"]
@@ -62,7 +62,7 @@ SERVERS = _servers()
 def run(
     root: Path, *, seconds: float, seed: int, only: str = "", say: Callable[[str], None] = lambda line: None
 ) -> dict[str, Any]:
-    """Each server whose name begins with `only`, or each, for so many seconds: the summary."""
+    """Run each server whose name begins with `only` for `seconds`, and return the summary."""
     rng, found, violations = random.Random(seed), {}, []
     for number, name in enumerate([name for name in (*SERVERS, "Celery") if name.startswith(only)]):
         (place := root / str(number)).mkdir()
@@ -80,7 +80,7 @@ def _serve(
     (config := root / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\n")
     named = dict(zip(("HOST", "PORT"), address.rsplit(":", 1), strict=True), ADDRESS=address, CONFIG=str(config))
     host, account, kills = HostOfWorkers(root, 0, address), Told(), list[Kill]()
-    if name.startswith("uWSGI"):  # the others get a signal from the first process, and may hang if they get two
+    if name.startswith("uWSGI"):  # its master signals the workers, which may hang if they get two signals
         how = (signal.SIGTERM, False)
     try:
         host.start([named.get(word, word) for word in SERVERS[name]], durability="process")
@@ -97,7 +97,7 @@ def _serve(
         with ReplicatedDict[str, Any](host.path, options=QUICK) as d:
             content = dict(d.items())
         found = summary(account, kills, content, EVERY, inf)
-        del found["served_again"]  # workers that are recycled don't serve again
+        del found["served_again"]  # recycled workers don't answer again
         found["an answer"] = distribution(ended - begun for _, begun, ended in account.served[0])
         refused = {error: count for error, count in account.errors.items() if error not in NO_FAULT}
         if refused:
@@ -133,7 +133,8 @@ def write(number):
         while True:
             work.call("count", {}, d.increment, "n")
 """
-"""Some die while they write. If they were killed while they wait for a task, Celery itself might hang."""
+"""Some tasks kill their worker while it writes. Celery itself might hang if a worker were killed while it waits for a
+task."""
 
 SEND = """
 import sys, time

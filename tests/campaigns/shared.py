@@ -1,9 +1,8 @@
-"""Programs that come and go on one shared dict: at random they are started, fork, end or are killed, and so is the node
-process, while each of them writes.
+"""Programs write to one shared dict. At random they are started, fork, end and are killed, and so is the node process.
 
-A violation is an acknowledged write that is lost or applied twice, a process that does not read its own writes, a call
-that takes too long, also after the node process was killed, or anything that is left when all programs have gone: a
-process, a socket, a lock.
+These are violations: an acknowledged write is lost or applied twice; a process doesn't read its own writes; a call
+takes too long, also after the node process was killed; a process, a socket or a lock remains after all programs have
+ended.
 """
 
 from __future__ import annotations
@@ -32,34 +31,35 @@ from tests.processes import ROOT
 from tests.share_support import is_alive, is_free, kill_node, node_processes
 
 PATIENCE = 60.0
-"""Seconds for what takes a moment on a machine that has nothing else to do."""
+"""Timeout in seconds for steps that are quick unless the machine is busy."""
 
 MOST = 6
-"""Programs at a time."""
+"""The maximum number of programs that run at the same time."""
 
 QUICK = Options(durability="process")
 
 
 class Starved:
-    """How long node processes wait for a CPU that others use: that says nothing of replidict."""
+    """Measures how long node processes wait for a CPU. This time is not counted, because it says nothing about
+    replidict."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._stop = path, threading.Event()
         self.waits: list[tuple[float, float]] = []
-        """When this was looked up, and for how many seconds they had waited since the last time."""
+        """Tuples: the time of a measurement, and how many seconds the node process had waited since the one before."""
         self._thread = threading.Thread(target=self._look, daemon=True)
 
     def _look(self) -> None:
         known: dict[int, float] = {}
         while not self._stop.wait(0.1):
             for pid in node_processes(self._path):
-                with suppress(OSError):  # it has ended, or the system does not tell
+                with suppress(OSError):  # the process has ended, or the kernel has no `schedstat`
                     waited = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
                     self.waits.append((time.monotonic(), waited - known.get(pid, 0.0)))
                     known[pid] = waited
 
     def between(self, begun: float, ended: float) -> float:
-        """The seconds from one moment to another, but for those."""
+        """Return the seconds between two times, without those in which the node process waited for a CPU."""
         return max(ended - begun - sum(waited for at, waited in self.waits if begun < at < ended + 0.2), 0.0)
 
     def __enter__(self) -> Starved:
@@ -72,7 +72,7 @@ class Starved:
 
 
 class Programs:
-    """All that use the directory, and what befalls them."""
+    """The programs that use the directory, and what can happen to them."""
 
     def __init__(self, root: Path, rng: random.Random) -> None:
         self.path, self.journals, self.log = root / "d", root / "journals", root / "log"
@@ -80,7 +80,7 @@ class Programs:
         self._rng = rng
         self._started: list[subprocess.Popen[bytes]] = []
         self.dead: dict[int, float] = {}
-        """When each was told to end, or killed."""
+        """For each program that was stopped or killed, by its pid: the time of the signal."""
         self.node_killed: list[float] = []
         self.kinds: dict[str, Callable[[], None]] = {
             "start": self.start,
@@ -92,7 +92,7 @@ class Programs:
         }
 
     def alive(self) -> list[int]:
-        """Those that write, and were not told to end."""
+        """Return the pids of the running programs, except those that were told to end."""
         pids = [int(each.name.split()[1]) for each in self.journals.iterdir()]
         return [pid for pid in sorted(pids) if pid not in self.dead and is_alive(pid)]
 
@@ -127,8 +127,9 @@ class Programs:
         self._end([self._one()], signal.SIGKILL)
 
     def end_all(self, how: signal.Signals) -> tuple[float, float]:
-        """End all. Returns when they had ended, and when nothing was left."""
-        # A killed node leaves its socket to the next one, so wait until that has started.
+        """Stop all programs. Returns the time when they had ended, and the time when the node process and its files
+        were gone."""
+        # A killed node process leaves its socket behind until the next one starts, so wait for that.
         wait_until(lambda: bool(node_processes(self.path)), "the node runs again", PATIENCE)
         self._end(self.alive(), how)
         since = time.monotonic()
@@ -136,7 +137,7 @@ class Programs:
         return since, time.monotonic()
 
     def close(self) -> None:
-        """Whatever happened, no program is left."""
+        """Kill all programs that are still running."""
         for pid in self.alive():
             os.kill(pid, signal.SIGKILL)
         for each in self._started:
@@ -191,7 +192,7 @@ def run(
 
 
 def _plan(programs: Programs, rng: random.Random, until: float) -> Iterator[str]:
-    """What happens until all programs go."""
+    """Yield random events until it is time to stop all programs."""
     yield from ("start", "start")
     for _ in range(rng.randrange(5, 30)):
         if time.monotonic() > until:
@@ -211,9 +212,9 @@ def check(
     node_within: float,
     between: Callable[[float, float], float] = lambda begun, ended: ended - begun,
 ) -> dict[str, Any]:
-    """Compare what the programs were told with what the dict holds, and with the time that they may wait.
+    """Check the programs' journals against the content of the dict, and the duration of each call against its limit.
 
-    `dead` has the time when each program that ended was told to.
+    `dead` says when each program was stopped or killed.
     """
     for broken in noted.broken():
         account.violated(broken)
@@ -223,7 +224,7 @@ def check(
     totals, unknown, lasted = list[int](), 0, list[float]()
     answers: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
     for call in noted.calls:
-        # One that had no answer when its program was told to end, or killed, took until then at least.
+        # A call without an answer lasted at least until its program was stopped or killed.
         ret = min(inf if call.ret is None else call.ret, dead.get(call.pid, inf))
         lasted.append(max(between(call.call, ret), 0.0))
         answers[call.pid].append((call.call, ret))
@@ -262,7 +263,8 @@ def check(
 
 
 def _went_on(at: float, answers: dict[int, list[tuple[float, float]]]) -> Iterator[float]:
-    """For each program that wrote before: when it got the first answer to what it asked afterwards, if it lived."""
+    """For each program that had written before the time `at`, yield when it got the first answer to a call that it
+    began after that."""
     for calls in answers.values():
         if any(begun < at for begun, _ in calls) and (later := [ret for begun, ret in calls if begun >= at]):
             yield min(later)

@@ -1,8 +1,8 @@
-"""Transactions: transfers of money, duties of which one must be kept, and seats, from every node under faults.
+"""Transactions under faults: every node transfers money, changes duty rosters, and takes and leaves seats.
 
-On every node a watch and readers look whether any state shows that money was made or lost, that nobody is on duty
-(write skew), or that too many sit (phantoms). At the end each transfer must have been applied once or never, as its
-client was told.
+Meanwhile readers and a watch on each node check that no state has too much or too little money, a duty with nobody on
+it (write skew), or too many seats taken (phantoms). At the end, each transfer must have been applied once or not at
+all, as its client was told.
 """
 
 from __future__ import annotations
@@ -28,16 +28,15 @@ from tests.campaigns.check_bank import (
 from tests.campaigns.run import Campaign
 from tests.campaigns.work import Journals, Work, read
 
-TELLERS = 3  # that move money, in each process
-PAUSE = 0.05  # seconds between two transactions of a thread, on average
-LOOK_EVERY = 0.2  # seconds between two looks of a reader
+TELLERS = 3  # threads that transfer money, in each process
+PAUSE = 0.05  # mean number of seconds between two transactions of a thread
+LOOK_EVERY = 0.2  # seconds between two checks by a reader
 TIMEOUT = 5.0
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
 def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Tellers, those on duty, those that sit, readers, and a watch."""
     tellers = [partial(move_money, work, number) for number in range(TELLERS)]
     others = [partial(each, work) for each in (keep_duty, take_seats, look_at_snapshots, look_in_transactions)]
     return [*tellers, *others], [partial(look_at_changes, work)]
@@ -54,7 +53,7 @@ def move_money(work: Work, number: int) -> None:
 
 
 def transfer(t: Any, name: str, source: str, target: str, amount: int) -> bool:
-    """Whether there was enough."""
+    """Transfer the amount if the source has enough money. Returns whether it had."""
     if t.get(source, 0) < amount:
         return False
     t[source] -= amount
@@ -64,7 +63,7 @@ def transfer(t: Any, name: str, source: str, target: str, amount: int) -> bool:
 
 
 def keep_duty(work: Work) -> None:
-    """Leave, if the other one is on duty, and come back."""
+    """Go off duty if the other person of the pair is on duty, or come back."""
     while not work.stopping.is_set():
         work.pause(PAUSE)
         number, side = work.rng.randrange(PAIRS), work.rng.choice("ab")
@@ -80,7 +79,7 @@ def leave_or_come(t: Any, number: int, side: str) -> None:
 
 
 def take_seats(work: Work) -> None:
-    """Sit down, if there is a seat, or stand up."""
+    """Take a seat if one is free, and often free another one."""
     count = 0
     while not work.stopping.is_set():
         work.pause(PAUSE)
@@ -147,7 +146,8 @@ def run(
     say: Callable[[str], None] = lambda line: None,
     plan: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """One campaign: the summary. With a plan it is over when these faults are, in this order."""
+    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
+    injected for `seconds`."""
     lasting = (0.3, 1.0) if plan else (0.3, 1.0, 2.0, 4.0)
     with Campaign(__name__, root, seed, say, lasting, options={"log_retain": 500}) as campaign:
         campaign.nodes[0].do("update", list(BEGINNING.items()))
@@ -157,7 +157,7 @@ def run(
 
 
 def checked(account: Account, noted: Journals, content: dict[str, Any]) -> dict[str, Any]:
-    """All checks; what is found goes to the account, and figures are returned."""
+    """Add all violations to the account, and return the figures for the summary."""
     looks = {"snapshot": 0, "transaction": 0, "watch": 0}
     for each in noted.notes:
         if each.kind == "looked":

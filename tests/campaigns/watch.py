@@ -1,10 +1,10 @@
-"""Watch: writers on every node, and watchers of every kind, under faults and changes of the members.
+"""Watches under faults and membership changes, while every node writes.
 
-In each process there are watches of everything, of a prefix, of one key, and one that reads late; one moves from node
-to node with `after=`; `GET /watch` is followed by `curl -N` and by what a browser does, which go on elsewhere with
-`Last-Event-ID` when their node dies or is silent. A violation is a change that one of them was not told, or was told
-twice, in part, out of order, or otherwise than another; a command that happened twice, or not at all though it was
-acknowledged; a watch that does not make of it what the dict holds.
+Each process watches all keys (twice, once with a slow reader), a prefix and a single key. Another watcher moves from
+node to node with `after=`. `GET /watch` is read by `curl -N` and by an `EventSource` like a browser's; both reconnect
+to another node with `Last-Event-ID` when theirs dies or goes silent. These are violations: a watcher misses a change,
+or gets it twice, in part, out of order, or different from what another watcher gets; a command is applied twice, or was
+acknowledged and not applied; the changes of a watch don't add up to the content of the dict.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from tests.processes import Process
 
 KEYS = [*(f"k/{number}" for number in range(20)), *(f"x/{number}" for number in range(30))]
 PREFIX, ONE = "k/", "k/3"
-PAUSE = 0.05  # seconds between two commands of one writer, on average
-WRITERS = 2  # in each process
-SILENT = 2.0  # seconds after which one that follows by HTTP goes elsewhere
+PAUSE = 0.05  # mean number of seconds between two commands of a writer
+WRITERS = 2  # writers in each process
+SILENT = 2.0  # seconds without data after which an HTTP client reconnects to another node
 WANTS: dict[str, Callable[[str], bool] | None] = {
     "everything": None,
     "late": None,
@@ -66,7 +66,7 @@ def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]
 
 
 def write(work: Work, number: int) -> None:
-    """Commands, one after the other: of one key, of several, with a deletion."""
+    """Run random commands, which write one key, write several, or delete one and write another."""
     d, rng, count = work.d, work.rng, 0
     while not work.stopping.is_set():
         work.pause(PAUSE)
@@ -83,7 +83,7 @@ def write(work: Work, number: int) -> None:
 
 
 def replace(d: ReplicatedDict[Any, Any], name: str, rng: random.Random) -> int:
-    """Delete one key, if it is there, and store another, as one command; its revision."""
+    """Delete one key, if it exists, and set another in the same transaction. Returns the revision."""
     old, new = rng.sample(KEYS, 2)
     with d.transaction(timeout=5) as t:
         there = old in t
@@ -93,11 +93,11 @@ def replace(d: ReplicatedDict[Any, Any], name: str, rng: random.Random) -> int:
     return t.revision or 0
 
 
-# -- those that move from node to node ------------------------------------------------------------------------------
+# -- watchers that move from node to node -----------------------------------------------------------------------------
 
 
 class Mover:
-    """Watches everything on one node after the other, each behind what was read on the one before."""
+    """Watches all keys on one node after the other, each time from where it stopped on the previous one."""
 
     def __init__(self, nodes: list[Process], rng: random.Random) -> None:
         self.tellings: list[Telling] = []
@@ -117,7 +117,8 @@ class Mover:
             after = self.look(node, after)
 
     def look(self, node: Process, after: int | None) -> int | None:
-        """Read on this node what it has behind a revision; returns up to where everything is read."""
+        """Read changes after the revision `after` on `node`. Returns the revision up to which all changes have been
+        read, or None if the node no longer has the history."""
         answer = node.call("run", "tests.campaigns.work", "look", after, self._rng.randrange(1, 300), 0.5)
         if not answer.ok:
             return after
@@ -133,7 +134,7 @@ class Mover:
         return telling.until
 
     def stop(self) -> None:
-        """Read to the end on the first node."""
+        """Stop moving, and read the remaining changes on the first node."""
         self._stopping.set()
         self._thread.join(60)
         if self.tellings and self.tellings[-1].until is not None:
@@ -143,7 +144,7 @@ class Mover:
 
 
 class HttpFollower:
-    """Follows `/watch` of everything, on another node when its own is silent or gone."""
+    """Reads all changes from `/watch`, and reconnects to another node when the current one dies or goes silent."""
 
     def __init__(self, name: str, open_stream: Callable[..., Any], nodes: list[Process], rng: random.Random) -> None:
         self.tellings: list[Telling] = []
@@ -163,7 +164,7 @@ class HttpFollower:
                     if stream.status == 200:
                         refused.clear()
                         last_id = self._read(stream, last_id)
-                    elif stream.status == 410:  # it was started after that
+                    elif stream.status == 410:  # the node no longer has the changes after `last_id`
                         refused.add(node)
             except OSError:
                 pass
@@ -183,12 +184,12 @@ class HttpFollower:
                 assert name == "message", said
                 events = [[each["kind"], each["key"], each.get("value"), each["previous"]] for each in data["events"]]
                 telling.told.append((data["revision"], "changes", events))
-        except (OSError, ValueError):  # it died in the middle of a word
+        except (OSError, ValueError):  # the node died in the middle of an event
             pass
         return stream.last_id
 
     def stop(self, last: int) -> None:
-        """Stop, once it was told the last revision; if it is not within some seconds, the account finds that."""
+        """Stop when the revision `last` has arrived, or after 30 s; then the checks report what is missing."""
         deadline = time.monotonic() + 30
         while not self.tellings or not self.tellings[-1].told or self.tellings[-1].told[-1][0] < last:
             if time.monotonic() > deadline:
@@ -207,14 +208,14 @@ def browser(address: str, last_id: str | None) -> Iterator[EventSource]:
 
 
 class CurlStream(Stream):
-    """What a process of `curl -N` prints."""
+    """The output of `curl -N`."""
 
     status = 0
 
 
 @contextmanager
 def curl(address: str, last_id: str | None) -> Iterator[CurlStream]:
-    """`curl -N`, which ends when nothing comes for some seconds."""
+    """Run `curl -N`, which ends when no data has arrived for `SILENT` seconds."""
     host, port = address.rsplit(":", 1)
     headers = [] if last_id is None else ["-H", f"Last-Event-ID: {last_id}"]
     command = ["curl", "-sSNi", "--http1.1", "--speed-limit", "1", "--speed-time", f"{SILENT:.0f}", *headers]
@@ -245,7 +246,8 @@ def run(
     say: Callable[[str], None] = lambda line: None,
     plan: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """One campaign: the summary. With a plan it is over when these faults are, in this order."""
+    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
+    injected for `seconds`."""
     lasting, options = (0.3, 1.0) if plan else (0.3, 1.0, 2.5, 4.0), {"log_retain": 2000, "history_entries": 5000}
     with Campaign(__name__, root, seed, say, lasting, options=options) as campaign:
         campaign.faults.with_changes_of_members()
@@ -278,7 +280,7 @@ def run(
 
 
 def in_processes(noted: Journals) -> list[Telling]:
-    """What the watches in the nodes' processes were told."""
+    """Return what the watches in the nodes' processes delivered."""
     found: defaultdict[tuple[int, str], Telling] = defaultdict(lambda: Telling(""))
     for note in noted.notes:
         if note.kind in ("told", "read"):
@@ -295,7 +297,7 @@ def in_processes(noted: Journals) -> list[Telling]:
 def checked(
     account: Account, noted: Journals, tellings: list[Telling], streams: list[Telling], content: dict[str, Any]
 ) -> dict[str, Any]:
-    """All checks; what is found goes to the account, and figures are returned."""
+    """Add all violations to the account, and return the figures for the summary."""
     truth = Truth([*tellings, *streams])
     commands = [call for kind in ("set", "update", "transaction") for call in noted.of(kind)]
     done = [Write(call.what["id"], call.value if call.kind != "update" else None) for call in commands if call.ok]

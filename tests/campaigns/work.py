@@ -1,8 +1,8 @@
-"""The child's side of a campaign: loops in the process of a node, and a journal of what they did and were told.
+"""Loops that run in a node's process during a campaign, and the journal of their calls.
 
-`begin` is what a node's process does when it has opened its dict (`Process(on_open=...)`); the loops are those that the
-campaign's module returns from `loops`. The journal is a file that outlives the process, also when it is killed: a line
-for each call before it begins, and one for what came of it. Its times are `time.monotonic`, which all processes share.
+The node's process calls `begin` when it has opened its dict (`Process(on_open=...)`). The campaign's module defines the
+loops in its function `loops`. The journal is a file, so it survives `kill -9`. It has one line before each call and one
+for its result. Times are `time.monotonic`, a clock that all processes of the machine share.
 """
 
 from __future__ import annotations
@@ -28,44 +28,44 @@ from replidict import ClosedError, HistoryLost, NotCommitted, Options, Replicate
 from replidict.api.watch import Watch
 
 PATIENCE = 60.0
-"""Seconds in which every loop ends once it is told to."""
+"""How long `Work.stop` waits for the loops to end, in seconds."""
 
 
 class Journal:
-    """The file in which this process notes things."""
+    """This process's journal."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._file = os.open(directory / f"{name} {os.getpid()}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def note(self, kind: str, **what: Any) -> None:
-        """Write down that this is so now."""
+        """Append a line with the current time."""
         os.write(self._file, json.dumps([time.monotonic(), kind, what], default=list).encode() + b"\n")
 
 
 class Told(NamedTuple):
-    """What came of a call: its value, or the name of the error."""
+    """The result of a call: its value, or the name of the error."""
 
     value: Any
     error: str | None = None
 
 
 class Work:
-    """The loops of this process."""
+    """Runs the loops of this process."""
 
     def __init__(self, d: ReplicatedDict[Any, Any], journal: Journal) -> None:
         self.d, self.journal = d, journal
         self.rng = random.Random()
         self.name = f"{os.getpid()}"
         self.stopping = threading.Event()
-        """Set when no loop shall begin anything more."""
+        """Set when the loops that write must stop."""
         self.over = threading.Event()
-        """Set when all nodes have applied all, so that watchers can read to the end and stop."""
+        """Set when all nodes have applied everything. Watchers then read the remaining changes and stop."""
         self._numbers = count(1)
         self._loops: list[threading.Thread] = []
         self._watchers: list[threading.Thread] = []
 
     def begin(self, loops: list[Callable[[], None]], watchers: list[Callable[[], None]]) -> None:
-        """Run each of them in a thread."""
+        """Start a thread for each loop and each watcher."""
         for loop, threads in [(each, self._loops) for each in loops] + [(each, self._watchers) for each in watchers]:
             threads.append(threading.Thread(target=self._run, args=(loop,), daemon=True))
             threads[-1].start()
@@ -74,12 +74,12 @@ class Work:
         try:
             loop()
         except ClosedError:
-            pass  # the campaign is over
-        except Exception:  # noqa: BLE001 -- the account has it
+            pass  # the campaign has ended
+        except Exception:  # noqa: BLE001 -- the campaign reports it
             self.journal.note("broken", traceback=traceback.format_exc())
 
     def stop(self, *, watchers: bool) -> list[str]:
-        """Have the loops, or those that watch, end. Returns what does not."""
+        """Stop the watchers, or all other loops. Returns a message for each thread that does not end."""
         event, threads = (self.over, self._watchers) if watchers else (self.stopping, self._loops)
         event.set()
         deadline = time.monotonic() + PATIENCE
@@ -88,11 +88,11 @@ class Work:
         return [f"{thread.name} in process {self.name} does not end" for thread in threads if thread.is_alive()]
 
     def pause(self, seconds: float) -> None:
-        """Wait for so long on average, or until the loops shall stop."""
+        """Wait for a random time, `seconds` on average, or until the loops must stop."""
         self.stopping.wait(self.rng.expovariate(1 / seconds))
 
     def call(self, kind: str, what: dict[str, Any], function: Callable[..., Any], *args: Any, **kwargs: Any) -> Told:
-        """Call a function, and note that and what comes of it."""
+        """Call a function, and write the call and its result to the journal."""
         number = next(self._numbers)
         self.journal.note("call", id=number, of=kind, what=what)
         try:
@@ -105,7 +105,8 @@ class Work:
         return Told(value)
 
     def follow(self, name: str, watch: Watch[Any, Any], lag: Callable[[], float] = lambda: 0.0) -> None:
-        """Note each change that a watch delivers, until all is over and all was delivered."""
+        """Write each change that a watch delivers to the journal, until `over` is set and no more changes arrive. `lag`
+        returns how long to wait before reading the next one."""
         with watch:
             while True:
                 over = self.over.is_set()
@@ -124,7 +125,7 @@ _works: list[Work] = []
 
 
 def begin(d: ReplicatedDict[Any, Any], directory: str, module: str, arguments: dict[str, Any]) -> None:
-    """Begin with the loops of a campaign's module, and note them in a directory."""
+    """Start the loops of a campaign's module, with a journal in `directory`."""
     work = Work(d, Journal(Path(directory), str(d.status().address)))
     _works.append(work)
     loops, watchers = import_module(module).loops(work, **arguments)
@@ -132,12 +133,12 @@ def begin(d: ReplicatedDict[Any, Any], directory: str, module: str, arguments: d
 
 
 def stop(d: ReplicatedDict[Any, Any], watchers: bool) -> list[str]:
-    """End the loops, or those that watch. Returns what does not end."""
+    """Stop the watchers, or all other loops. Returns a message for each thread that does not end."""
     return [line for work in _works for line in work.stop(watchers=watchers)]
 
 
 def hog(d: ReplicatedDict[Any, Any], threads: int, seconds: float) -> None:
-    """Run pure-Python busy loops in this process for so long."""
+    """Run pure-Python busy loops in this process for `seconds`."""
     end = time.monotonic() + seconds
 
     def busy() -> None:
@@ -149,7 +150,8 @@ def hog(d: ReplicatedDict[Any, Any], threads: int, seconds: float) -> None:
 
 
 def look(d: ReplicatedDict[Any, Any], after: int | None, limit: int, quiet: float) -> dict[str, Any]:
-    """What a watch delivers behind a revision, until there is nothing for a while; without one, from a snapshot on."""
+    """Return up to `limit` changes after the revision `after`, or from a snapshot on if that is None. Stops early if no
+    change arrives for `quiet` seconds."""
     told: list[Any] = []
     try:
         with d.watch(snapshot=True) if after is None else d.watch(after=after) as watch:
@@ -161,11 +163,12 @@ def look(d: ReplicatedDict[Any, Any], after: int | None, limit: int, quiet: floa
         return {"told": told, "lost": [error.oldest, error.current]}
 
 
-# -- a program on a shared dict, which is a process of its own: `tests.campaigns.shared` ------------------------------
+# -- a program that uses a shared dict, for `tests.campaigns.shared` --------------------------------------------------
 
 
 def shared_loops(work: Work) -> list[Callable[[], None]]:
-    """One adds keys, one counts; both look at what they wrote."""
+    """Return a loop that adds keys and one that increments a counter. Both check that they can read their own
+    writes."""
     d, name = work.d, f"{work.name}.{time.monotonic_ns()}"
 
     def add() -> None:
@@ -191,7 +194,7 @@ FORK, CHILD_DIED, END = signal.SIGUSR1, signal.SIGCHLD, signal.SIGTERM
 
 
 def program(path: str, journals: str) -> None:
-    """Write until the signal to end comes; for each signal to fork, have a child do the same."""
+    """Write until `END` arrives. On each `FORK`, fork a child that does the same."""
     signals = {FORK, CHILD_DIED, END}
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
@@ -213,12 +216,12 @@ def program(path: str, journals: str) -> None:
             work.journal.note("broken", traceback=hung)
 
 
-# -- the parent's side ----------------------------------------------------------------------------------------------
+# -- in the parent process --------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Call:
-    """A call that a loop made, as the journal has it."""
+    """A call in a journal, with its result."""
 
     node: str
     pid: int
@@ -226,7 +229,7 @@ class Call:
     what: dict[str, Any]
     call: float
     ret: float | None = None
-    """None: the process died before it was told anything."""
+    """None if the process died before the call returned."""
     value: Any = None
     error: str | None = "Died"
     text: str = ""
@@ -234,7 +237,7 @@ class Call:
 
     @property
     def ok(self) -> bool:
-        """Whether it was done, and acknowledged."""
+        """Whether the call was acknowledged."""
         return self.error is None
 
 
@@ -251,17 +254,16 @@ class Note:
 
 @dataclass
 class Journals:
-    """What all processes of a campaign noted, in the order of time."""
+    """The journals of all processes, ordered by time."""
 
     calls: list[Call] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
 
     def of(self, kind: str) -> Iterator[Call]:
-        """The calls of one kind."""
         return (call for call in self.calls if call.kind == kind)
 
     def errors(self) -> dict[str, int]:
-        """How often each error was the answer."""
+        """Return how often each error was raised."""
         found: defaultdict[str, int] = defaultdict(int)
         for call in self.calls:
             if call.error is not None:
@@ -269,12 +271,12 @@ class Journals:
         return dict(found)
 
     def broken(self) -> list[str]:
-        """The loops that ended by an error that nobody expects."""
+        """Return the tracebacks of loops that ended with an unexpected error."""
         return [note.what["traceback"] for note in self.notes if note.kind == "broken"]
 
 
 def read(directory: Path) -> Journals:
-    """All journals in a directory. The last line of a process that was killed may be cut."""
+    """Read all journals in a directory. If a process was killed, the last line of its journal may be incomplete."""
     found = Journals()
     for path in sorted(directory.iterdir()):
         node, pid = path.name.split()

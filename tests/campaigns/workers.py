@@ -1,9 +1,9 @@
-"""Workers on each of three hosts: gunicorn, under load, while a worker or the node process is killed every few seconds
-on each of them.
+"""Gunicorn workers on three hosts serve requests, while every few seconds a worker or the node process of a host is
+killed.
 
-The hosts are directories of this machine. A violation is an acknowledged write that is lost or applied twice, a worker
-that does not read its own writes, goes back, or is told something twice or not at all, hosts that differ, a worker that
-was not served again in time after a kill, or anything that is left at the end: a process, a socket, a lock.
+The hosts are directories on this machine. These are violations: an acknowledged write is lost or applied twice; a
+worker doesn't read its own writes, goes back to an older state, or misses a change or gets it twice; the hosts differ;
+a worker takes too long to answer again after a kill; a process, a socket or a lock remains at the end.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from tests.processes import ROOT, own_addresses
 from tests.share_support import is_alive, is_free, kill_node, node_processes
 
 PATIENCE = 60.0
-"""Seconds for what takes a moment on a machine that has nothing else to do."""
+"""Timeout in seconds for steps that are quick unless the machine is busy."""
 
 GONE_WITHIN = 5.0
-"""Seconds after which nothing of a host that has ended is left."""
+"""How long a host's processes, locks and sockets may remain after it has ended, in seconds."""
 
 UNKNOWN = ("Died", "OutcomeUnknown", "LockLost", "RuntimeError")
-"""Errors that say nothing about whether a write was applied, or nothing about all writes of a request."""
+"""Errors after which a write, or some of the writes of a request, may have been applied."""
 
 
 class Told(Account):
-    """What the clients were told."""
+    """The answers that the clients got."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,25 +55,25 @@ class Told(Account):
         self.told: dict[int, int] = {}
         self.lost_history: dict[int, int] = {}
         self.served: dict[int, list[tuple[int, float, float]]] = {}
-        """For each host: by which process, when it was asked, and when it answered."""
+        """For each host, the answered requests: the worker's pid, and when the request began and ended."""
 
 
 class HostOfWorkers:
-    """One host: a server with some workers, and a directory."""
+    """A host: a directory, and a server with some workers."""
 
     def __init__(self, root: Path, number: int, http_address: str, **how: object) -> None:
-        """`how` the dict is opened."""
+        """`how`: the arguments with which the workers open the dict."""
         self.number, self.path, self.address = number, root / f"h{number}", http_address
         self.log = root / f"log{number}"
         self.config: dict[str, Any] = {"path": str(self.path), **how}
         self._server: subprocess.Popen[bytes] | None = None
         self._interrupted = False
-        """Whether gunicorn got a Ctrl-C: then its workers leave the requests that they have begun."""
+        """Whether the server got a Ctrl-C. Gunicorn's workers then drop the requests that are in progress."""
         self.pids: set[int] = set()
-        """Workers that have served something."""
+        """Workers that have answered a request."""
 
     def start(self, command: list[str], **options: object) -> None:
-        """Start the server, in a process group of its own."""
+        """Start the server in its own process group."""
         config = {**self.config, "options": options}
         with self.log.open("wb") as log:
             self._server = subprocess.Popen(
@@ -86,7 +86,8 @@ class HostOfWorkers:
             )
 
     def ask(self, path: str, **arguments: object) -> dict[str, Any]:
-        """What a worker answers; `error` is "Died" if it did not, and "Refused" if it was not asked."""
+        """Send a request and return the answer. Its `error` is "Refused" if the connection was refused, and "Died" if
+        it was lost later."""
         connection = http.client.HTTPConnection(self.address, timeout=PATIENCE)
         try:
             connection.connect()
@@ -109,7 +110,7 @@ class HostOfWorkers:
         return {"error": "Died"} if "error" in said and self._interrupted else said
 
     def kill_worker(self, rng: random.Random) -> int:
-        """Kill -9 one of those that have served something; returns which process it was."""
+        """Kill a random worker that has answered a request, with SIGKILL. Returns its pid."""
         found: list[int] = []
 
         def somebody() -> bool:
@@ -121,7 +122,8 @@ class HostOfWorkers:
         return pid
 
     def end(self, how: signal.Signals = signal.SIGTERM, *, group: bool = False) -> list[str]:
-        """End the server as its users do, by a signal to its first process or to all, and say what is left."""
+        """Stop the server by a signal to its first process, or to the whole process group. Returns a message for
+        everything that remains."""
         assert self._server is not None
         self._interrupted = how == signal.SIGINT
         (os.killpg if group else os.kill)(self._server.pid, how)
@@ -141,7 +143,7 @@ class HostOfWorkers:
         return left
 
     def close(self) -> None:
-        """Whatever happened, no process is left."""
+        """Stop the server if it is still running."""
         if self._server is not None and self._server.poll() is None:
             self._server.terminate()
             try:
@@ -152,7 +154,8 @@ class HostOfWorkers:
 
 
 class Clients:
-    """The load: on each host some that add, some that count, one that counts under a lock."""
+    """The load: on each host, one client increments a counter under a lock, and the others add keys and increment a
+    counter."""
 
     def __init__(self, hosts: list[HostOfWorkers], account: Told, each: int, pause: float) -> None:
         self._account, self._pause = account, pause
@@ -166,7 +169,7 @@ class Clients:
             thread.start()
 
     def stop(self) -> None:
-        """End the load; every request has its answer then."""
+        """Stop the clients, and wait until every request has been answered."""
         self._stopping.set()
         for thread in self._threads:
             thread.join(2 * PATIENCE)
@@ -220,7 +223,7 @@ class Clients:
 
 @dataclass(frozen=True)
 class Kill:
-    """One process that was killed, and when."""
+    """The kill of a process."""
 
     host: int
     pid: int
@@ -228,8 +231,11 @@ class Kill:
 
 
 def served_again(account: Told, kill: Kill, kills: list[Kill], every: float) -> list[float]:
-    """For each worker that served the host before, and is not dead: seconds until it answered what it was asked
-    afterwards, or was killed itself."""
+    """Return how long each surviving worker of the host took to answer a new request after `kill`.
+
+    Only workers that answered within `every` seconds before the kill are counted. For a worker that never answered
+    again, it is the time until it was killed itself, or infinity.
+    """
     served = account.served.get(kill.host, [])
     died = {each.pid: each.at for each in kills}
     before = {pid for pid, _, ended in served if kill.at - every <= ended < kill.at <= died.get(pid, inf)} - {kill.pid}
@@ -242,7 +248,7 @@ def served_again(account: Told, kill: Kill, kills: list[Kill], every: float) -> 
 
 @contextmanager
 def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
-    """Three hosts that serve; no process is left in any case."""
+    """Start three hosts, and wait until they serve. They are stopped at the end."""
     addresses, http_addresses = own_addresses(3), own_addresses(3)
     with ExitStack() as stack:
         hosts = []
@@ -253,7 +259,7 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
             )
             stack.callback(hosts[-1].close)
             command = [sys.executable, "-m", "gunicorn", "--workers", str(workers), "--bind", http_addresses[number]]
-            # A short log: so those that lag are sent the state.
+            # The log is short, so followers that lag behind need snapshots.
             hosts[-1].start([*command, "tests.worker_application:app"], log_retain=500)
         try:
             for host in hosts:
@@ -293,7 +299,7 @@ def run(
         say(f"{time.monotonic() - begun:6.1f} s  the load ends")
         load.stop()
         say(f"{time.monotonic() - begun:6.1f} s  every request has its answer")
-        # The locks of those that were killed end with their ttl, of two seconds.
+        # The locks of killed workers are released when their ttl of two seconds ends.
         wait_until(lambda: hosts[0].ask("/held").get("value") == 0, "no lock is held and no lease is open", PATIENCE)
         say(f"{time.monotonic() - begun:6.1f} s  nothing is held")
         for host in hosts:
@@ -304,7 +310,8 @@ def run(
 
 
 def final(hosts: list[HostOfWorkers], account: Told) -> dict[str, Any]:
-    """What the hosts hold when all workers are gone, as nodes of this process."""
+    """Open the hosts' directories in this process after the workers have ended. Check that they are equal, and return
+    their content."""
     with ExitStack() as stack:
         dicts = [stack.enter_context(ReplicatedDict[str, Any](**host.config, timeout=PATIENCE)) for host in hosts]
         for d in dicts:

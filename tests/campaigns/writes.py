@@ -1,7 +1,7 @@
-"""Writes: adds, counters and registers from every node, under faults of every kind.
+"""Adds, counters and registers on every node, under faults of every kind.
 
-A violation is an acknowledged write that is lost or applied twice, nodes that differ, a counter that does not add up, a
-history that is not linearizable, a node that stopped, or clients that were not served again within 10 s after a fault.
+These are violations: an acknowledged write is lost or applied twice; the nodes differ; a counter is wrong; the history
+is not linearizable; a node stops; not all nodes serve again within 10 s after a fault.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from tests.history import Operation
 from tests.linearizability import check
 from tests.processes import Answer, Died, Network, Process, Refused, equal_copies, processes, start_all
 
-TIMEOUT = 5.0  # of each operation, seconds
-BURST = 20  # adds under way at a time, per client
-REGISTERS = 4  # keys that histories are recorded of, at a time
-EPOCH = 4.0  # seconds after which the histories go on with new keys
+TIMEOUT = 5.0  # seconds for each operation
+BURST = 20  # number of concurrent adds per client
+REGISTERS = 4  # number of registers that are used at the same time
+EPOCH = 4.0  # seconds after which the clients move on to new registers
 
 
 class Told(Account):
-    """What the clients were told."""
+    """The answers that the clients got."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.counted: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])  # surely, perhaps
+        self.counted: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])  # acknowledged, unknown
         self.history: list[Operation] = []
         self.errors: defaultdict[str, int] = defaultdict(int)
-        self.served: list[tuple[float, float]] = []  # call and return of what was acknowledged
+        self.served: list[tuple[float, float]] = []  # start and end of each acknowledged operation
 
     def note(self, answer: Answer) -> None:
-        """Any operation's end."""
+        """Record the end of an operation of any kind."""
         with self.mutex:
             if answer.ok and answer.ret is not None:
                 self.served.append((answer.call, answer.ret))
@@ -52,7 +52,7 @@ class Told(Account):
 
 
 class Clients:
-    """The load: on each node some that add, one that counts, some that read and write registers."""
+    """The load: on each node, one client adds keys, one increments counters, and two use registers."""
 
     def __init__(self, nodes: list[Process], account: Told, seed: int) -> None:
         self._account = account
@@ -72,7 +72,7 @@ class Clients:
             thread.start()
 
     def stop(self) -> None:
-        """End the load; every operation has its answer then."""
+        """Stop the clients, and wait until every operation has ended."""
         self._stopping.set()
         for thread in self._threads:
             thread.join(60)
@@ -102,7 +102,7 @@ class Clients:
             self._wait(node)
 
     def _count(self, node: Process, name: str, rng: random.Random) -> None:
-        """Increments of a shared counter, by compare-and-set: once per success."""
+        """Increment shared counters by compare-and-set. Each success counts as one increment."""
         account = self._account
         while not self._stopping.is_set():
             key = f"counter{rng.randrange(2)}"
@@ -156,16 +156,17 @@ def run(
     say: Callable[[str], None] = lambda line: None,
     plan: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """One campaign: the summary. With a plan it is over when these faults are, in this order."""
+    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
+    injected for `seconds`."""
     account, rng = Told(), random.Random(seed)
     outages: defaultdict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         network = stack.enter_context(Network(nodes))
-        # A short log, so that nodes that were away meet compaction and snapshots too.
+        # The log is short, so nodes that were away also need snapshots.
         members = stack.enter_context(processes(root, nodes, network=network, options={"log_retain": 500}))
         clients = Clients(members, account, seed)
         faults = Faults(members, network, rng, (0.3, 1.0, 2.5) if plan else (0.3, 1.0, 2.0, 4.0, 5.5))
-        installed: dict[int, int] = {}  # snapshots, by process
+        installed: dict[int, int] = {}  # number of installed snapshots by pid
         trouble = Trouble(members, faults, account, say)
         for kind, began in trouble.plan(seconds, plan, rng):
             installed.update({node.pid: node.status().get("installed", 0) for node in members})

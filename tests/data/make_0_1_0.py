@@ -1,11 +1,12 @@
-"""Makes `tests/data/0.1.0/`: what release 0.1.0 leaves on a disk. Run by that release, once, from the project's root:
+"""Makes `tests/data/0.1.0/`: files that release 0.1.0 has written. Run once, with that release, from the project's
+root:
 
     git archive af5eedd replidict | tar -x -C SOME_DIRECTORY
     PYTHONPATH=SOME_DIRECTORY python tests/data/make_0_1_0.py
 
-`closed` is the directory of a node that was closed, with an automatic snapshot in it; `killed` that of one that was
-killed with entries in its log that its tables lack; `member` that of one of three; `backup` a backup. `expected.json`
-is what the release itself found in each: keys, values and revisions, in order.
+`closed` is the directory of a node that was closed, with an automatic snapshot in it. `killed` is that of a node that
+was killed; its log has entries that its tables lack. `member` is that of a member of a cluster of three. `backup` is a
+backup. `expected.json` has what the release itself found in each: keys, values and revisions, in order.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ ADDRESSES = [f"127.83.17.5:{port}" for port in (20000, 20001, 20002)]
 
 
 def fill(d: Any) -> None:
-    """Something of everything."""
+    """Write keys and values of all types, with all kinds of writes."""
     d.update({
         "none": None, "bool": True, "int": -7, "large": 2**80, "float": 1.5, "text": "äöü€", "bytes": b"\x00\xff",
         "bytearray": bytearray(b"abc"), "tuple": (1, (2, "x")), "list": [1, [2], {"k": "v"}], "dict": {1: 2, "a": []},
@@ -53,18 +54,17 @@ def fill(d: Any) -> None:
 
 
 def held(d: Any) -> list[list[Any]]:
-    """Keys, values and revisions, in order."""
+    """Return keys, values and revisions, in order."""
     return [[repr(key), repr(value), d.versioned(key).revision] for key, value in d.items()]
 
 
 def pack(name: str, directory: Path) -> None:
-    """Keep a directory."""
+    """Archive a directory."""
     with tarfile.open(HERE / f"{name}.tar.gz", "w:gz") as tar:
         tar.add(directory, arcname=name, filter=lambda info: None if info.name.endswith(("lock", "-shm")) else info)
 
 
 def main() -> None:
-    """Make all of them."""
     HERE.mkdir(exist_ok=True)
     expected: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as temporary:
@@ -98,7 +98,7 @@ def main() -> None:
 
 
 def be_killed(path: Path) -> None:
-    """Leave a directory as a process does that is killed."""
+    """Fill a directory, then kill this process."""
     d: Any = replidict.ReplicatedDict(path)
     fill(d)
     path.with_suffix(".json").write_text(json.dumps(held(d)))

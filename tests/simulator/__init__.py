@@ -1,4 +1,4 @@
-"""Whole clusters in simulated time, over a simulated network and simulated disks: `simulate(seed)`."""
+"""Runs whole clusters in simulated time, on a simulated network and simulated disks: `simulate(seed)`."""
 
 from replidict.testing.simulator.loop import Violation
 from tests.simulator.run_under_faults import Result, simulate

@@ -1,4 +1,4 @@
-"""`python -m tests.simulator --seeds 100`: run seeds, sum up, and show the last steps of whatever went wrong."""
+"""`python -m tests.simulator --seeds 100`: run seeds, print a summary, and show the last steps of a run that failed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from tests.simulator.guards import GUARDS, STORY_OPTIONS, Guard, without
 from tests.simulator.run_under_faults import Result, new_cluster, simulate
 
 BROKEN = re.compile(r"^(TypeError|AttributeError|NameError|KeyError):", re.MULTILINE)
-"""Errors that show a guard's replacement no longer fits the product: these find nothing."""
+"""Errors which show that a guard's replacement no longer fits the package's code. They don't count as finding the
+guard."""
 
 
 def run_seeds(seeds: Iterable[int], jobs: int, **settings: object) -> Iterator[Result]:
-    """Results in the order of the seeds."""
+    """Yield the results in the order of the seeds."""
     one = partial(simulate, **settings)  # type: ignore[arg-type]
     if jobs == 1:
         yield from map(one, seeds)
@@ -29,7 +30,7 @@ def run_seeds(seeds: Iterable[int], jobs: int, **settings: object) -> Iterator[R
         try:
             yield from pool.map(one, seeds)
         finally:
-            pool.shutdown(wait=False, cancel_futures=True)  # whoever asked has seen enough
+            pool.shutdown(wait=False, cancel_futures=True)  # the caller may stop early
 
 
 def summary(results: list[Result], elapsed: float) -> str:
@@ -63,7 +64,7 @@ def summary(results: list[Result], elapsed: float) -> str:
 
 
 def show(result: Result, lines: int) -> str:
-    """What went wrong in a run, and how to see it again."""
+    """Return the end of a failed run's trace, the violation, and the command that repeats the run."""
     return "\n".join(
         [
             *result.trace[-lines:],
@@ -76,8 +77,10 @@ def show(result: Result, lines: int) -> str:
 
 
 def find(guard: Guard, first: int | None = None) -> tuple[str, int | None]:
-    """What notices that a guard is gone, and after how many seeds; None: nothing does. A seed that is tried `first`
-    saves the others."""
+    """Return what detects that a guard is missing, and how many seeds that took, or None if nothing detects it.
+
+    The seed `first` is tried before the others, to save time.
+    """
     if guard.scenario is not None:
         with without(guard.name), new_cluster(1, guard.nodes, STORY_OPTIONS) as cluster:
             try:
@@ -97,7 +100,7 @@ def find(guard: Guard, first: int | None = None) -> tuple[str, int | None]:
 
 
 def table(names: list[str], jobs: int) -> Iterator[str]:
-    """What each guard prevents, and what finds it missing, as lines of a table."""
+    """Yield the lines of a table: what goes wrong without each guard, and what detects that it is missing."""
     yield "| Guard | Stands for | Without it | Found by | Seeds |"
     yield "|---|---|---|---|---|"
     guards = [GUARDS[name] for name in names]
@@ -113,7 +116,7 @@ def _find_by_name(name: str) -> tuple[str, int | None]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run what the command line asks for. Returns the exit status."""
+    """Run the command line and return its exit status."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
     parser.add_argument("--start", type=int, default=0, help="the first seed")

@@ -1,7 +1,7 @@
-"""All faults of a seed: those of `replidict.testing`, and of disks, snapshots, backups and devices between nodes.
+"""Injects all kinds of faults: those of `replidict.testing`, and faults of disks, snapshots, backups and the network.
 
-A run with every kind of fault at once mostly shows a cluster that can't work. So each seed takes a few kinds only
-("swarm testing"), and between faults there is time for work, more in some seeds than in others.
+With all kinds at once, a cluster would hardly ever make progress. So each seed uses only a few kinds ("swarm testing"),
+and leaves time between faults, in some seeds more than in others.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import Any
 from typing_extensions import override
 
 from replidict.storage import snapshot
-from replidict.testing.simulator.machine import Machine, SimulatedNode, nothing
-from replidict.testing.simulator.simulate import Nemesis, World
+from replidict.testing.simulator.machine import Machine, SimulatedNode, World, nothing
+from replidict.testing.simulator.simulate import Nemesis
 from tests.simulator.disk import POINTS, Fault, disk_of
 
 KINDS = (
@@ -25,12 +25,10 @@ KINDS = (
     "slow node", "node cut off", "leader cut off", "leader reaches few", "split", "one-way", "connection lost",
     "slow link", "damaged snapshot", "backups",
 )  # fmt: skip
-"""Most of them, in the order in which a seed draws."""
+"""Most kinds of faults. Each seed draws them in this order, so a change of the order changes all runs."""
 
 
 class AllFaults(Nemesis):
-    """Injects faults of all kinds until it is stopped."""
-
     def __init__(
         self,
         cluster: World,
@@ -40,7 +38,7 @@ class AllFaults(Nemesis):
         kinds: Sequence[str] | None = None,
         changes: Mapping[str, Callable[[], bool]] | None = None,
     ) -> None:
-        """With `changes` of the members these happen, too."""
+        """`changes`: functions that change the members, by name. Some of them are used like faults."""
         refusals: dict[str, Callable[[], bool]] = {"refused": self._refuse, "leader refused": self._refuse_leader}
         if kinds is None:
             share = rng.choice((0.15, 0.3, 0.5))
@@ -128,7 +126,7 @@ class AllFaults(Nemesis):
         return True
 
     def _leader_reaches_few(self) -> bool:
-        """Cut the leader off from a majority, and then crash it."""
+        """Cut the leader off from a majority, and crash it soon afterwards."""
         leader = self._leader()
         if leader is None:
             return False
@@ -145,7 +143,7 @@ class AllFaults(Nemesis):
             self._later(partial(self._start, machine))
 
     def _refuse(self) -> bool:
-        """A device between a node and some others refuses, as a firewall does."""
+        """Let a device between a node and some others refuse connections, as a firewall does."""
         return self._refuse_around(self._machine().address)
 
     def _refuse_leader(self) -> bool:
@@ -163,8 +161,11 @@ class AllFaults(Nemesis):
 
 
 def back_up(machine: Machine, *, crashes: bool) -> None:
-    """Have a backup begin before each step: it has the state table brought up to date. If it `crashes`, the node dies
-    at once when that is done, the first time when more than that waits to be written."""
+    """Before each step, write all pending rows to the state table, as a backup does.
+
+    If `crashes`, the node crashes once, right after a transaction of such a flush. This happens as soon as one begins
+    while the term, the vote or the configuration is not on disk yet.
+    """
 
     def before_step(node: SimulatedNode) -> None:
         nonlocal crashes
@@ -176,7 +177,7 @@ def back_up(machine: Machine, *, crashes: bool) -> None:
 
 
 def damage_next_snapshot(machine: Machine) -> None:
-    """Change some bytes of the next snapshot that this machine is to check."""
+    """Damage the next snapshot that this machine checks."""
 
     def before_job(function: Callable[..., Any], *arguments: Any) -> None:
         if function is not snapshot.check:
@@ -184,7 +185,7 @@ def damage_next_snapshot(machine: Machine) -> None:
         machine.before_job = nothing
         path: Path = arguments[0]
         data = bytearray(path.read_bytes())
-        used = [position for position, byte in enumerate(data) if byte]  # much of a small file is empty
+        used = [position for position, byte in enumerate(data) if byte]  # most bytes of a small file are zero
         for _ in range(machine.rng.choice((1, 5))):
             data[machine.rng.choice(used)] ^= 1 << machine.rng.randrange(8)
         path.write_bytes(data)

@@ -1,7 +1,8 @@
-"""Transactions under faults: tellers on every node move money, watch each other's duty, and take seats.
+"""Transactions under faults: on every node, tellers transfer money, change a duty roster, and take seats.
 
-What must hold of every state on every node: the money is conserved, somebody is on duty (write skew), no more seats are
-taken than there are (phantoms). And what tellers were told must be strictly serializable, by `linearizability`.
+Every state on every node must keep these rules: the total amount of money is constant, somebody is on duty (write
+skew), and no more seats are taken than exist (phantoms). The results that the tellers get must be strictly
+serializable, which `tests.linearizability` checks.
 """
 
 from __future__ import annotations
@@ -35,35 +36,35 @@ DUTIES = ("duty 0", "duty 1")
 SEATS = 4
 AMOUNT = 100
 PAUSE = 0.15
-"""Seconds between two transactions of a teller, on average."""
+"""Mean number of seconds between two transactions of a teller."""
 
 T = Transaction[Any, Any]
 
 
 def money(state: StateMachine) -> str | None:
-    """The accounts hold together what they began with."""
+    """Check that the total amount of money has not changed."""
     held = [state.items.get(name) for name in ACCOUNTS]
     if held == [None] * len(held):
-        return None  # not opened yet
+        return None  # the accounts don't exist yet
     amounts = [None if item is None else decode(item.value)[0] for item in held]
     whole = None not in amounts and sum(amounts) == AMOUNT * len(ACCOUNTS)  # type: ignore[arg-type]  # none is None
     return None if whole else f"the accounts hold {amounts}"
 
 
 def duty(state: StateMachine) -> str | None:
-    """One of two is on duty."""
+    """Check that one of the two is on duty."""
     items = [item for name in DUTIES if (item := state.items.get(name)) is not None]
     return None if not items or any(decode(item.value)[0] for item in items) else "nobody is on duty"
 
 
 def seats(state: StateMachine) -> str | None:
-    """No seat too many is taken."""
+    """Check that no more seats are taken than exist."""
     count = sum(key.startswith("seat") for key in state.items if isinstance(key, str))
     return None if count <= SEATS else f"{count} seats are taken"
 
 
 class Teller:
-    """Makes one transaction after the other on one machine, as `transact` does, in simulated time."""
+    """Runs transactions on one machine in simulated time, as `transact` does."""
 
     def __init__(self, name: str, machine: Machine, told: list[Operation], rng: random.Random) -> None:
         self.name, self._machine, self._told, self._rng = name, machine, told, rng
@@ -85,7 +86,7 @@ class Teller:
         machine = self._machine
         if self.stopped or machine.node is None or machine.incarnation != incarnation:
             return
-        if machine.paused or not machine.node.copied:  # a read would wait
+        if machine.paused or not machine.node.copied:  # a read would have to wait
             self._later()
             return
         self._count += 1
@@ -107,7 +108,7 @@ class Teller:
         called = machine.time
         machine.cluster.trace.note(self.name, "call", operation)
         machine.node.proposals.submit(write)
-        # Of what is not answered in time nothing is known: it stays in the history as that.
+        # If there is no answer in time, the outcome is unknown, and the history says so.
         self._pending = (incarnation, called, operation, write)
         machine.cluster.loop.after(2.0, partial(self._give_up, incarnation, write))
 
@@ -120,7 +121,7 @@ class Teller:
             self._later()
 
     def unknown(self) -> None:
-        """The answer is lost: it may have been done."""
+        """Record that the outcome of the current transaction is unknown."""
         if self._pending is not None and self._pending[3].sent:
             _, called, operation, _ = self._pending
             self._told.append(_operation(self.name, called, None, operation, None, self._seen_values))
@@ -160,7 +161,7 @@ class Teller:
         held, other = self._read(t, source, target)
         if held:
             t[source] = self._mark(held - 1)
-            assert t[source][0] == held - 1  # own writes are seen
+            assert t[source][0] == held - 1  # a transaction sees its own writes
             t[target] = self._mark(other + 1)
 
     def _leave(self, t: T) -> None:
@@ -189,7 +190,7 @@ class Teller:
 def _operation(
     client: str, call: float, ret: float | None, operation: cmd.Transact, result: Any, seen: dict[Any, Any]
 ) -> Operation:
-    """What a transaction read and wrote, for the checker. Values are told apart by their marks."""
+    """Return a transaction's reads and writes for the checker. Values are identified by their marks."""
     reads = [(key, None if value is None else value[1]) for key, value in seen.items()]
     writes = [
         (decode(write.key), decode(write.value)[1] if isinstance(write, cmd.Put) else None)
@@ -201,7 +202,7 @@ def _operation(
 
 @contextmanager
 def a_bank(seed: int, options: Options) -> Iterator[tuple[Cluster, list[Teller], list[Operation]]]:
-    """A cluster whose nodes have tellers."""
+    """Create a cluster with two tellers on each node."""
     with new_cluster(seed, 3, options) as cluster:
         told: list[Operation] = []
         tellers = [
@@ -213,7 +214,8 @@ def a_bank(seed: int, options: Options) -> Iterator[tuple[Cluster, list[Teller],
 
 
 def simulate_bank(seed: int, *, seconds: float = 20.0) -> tuple[Violation | None, int, int]:
-    """Run one seed under faults; what was violated, and how many transactions were done, and how many conflicted."""
+    """Run one seed under faults. Returns the violation, if any, and the numbers of completed and conflicting
+    transactions."""
     with a_bank(seed, Options()) as (cluster, tellers, told):
         nemesis = AllFaults(cluster, random.Random(f"seed {seed} faults"), drift=0.08)
         try:

@@ -1,9 +1,11 @@
-"""Invariants of expiry, locks and fences: by true time, by the order of the log, and by what holders believe.
+"""Invariants of expiry, locks and fences.
 
-- no key goes before its ttl is over, counted from before it was asked for, by a clock that runs a tenth fast at most
-- while a holder's check passes nobody else is granted the lock, but who shares it, or has another permit
-- each grant has a token that no other had, and tokens grow in the order of the log
-- a write with the token of an exclusive lock that was granted again since is not applied
+- No key expires before its ttl is over. The ttl counts from before the request, by a clock that runs at most a tenth
+  too fast.
+- While a holder's check passes, the lock is granted to nobody else, except to holders that share it or have another
+  permit.
+- Every grant has a unique token, and tokens increase in the order of the log.
+- A write with the token of an exclusive lock is not applied after the lock has been granted again.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ if TYPE_CHECKING:
     from tests.simulator.checked_cluster import Cluster
 
 DRIFT = 1.1
-"""No clock runs faster than this."""
+"""The maximum rate of a clock."""
 
 
 @dataclass
 class Belief:
-    """A process was told that it has a lock."""
+    """A lock that was granted to a process, which may believe that it still holds it."""
 
     machine: Machine
     incarnation: int
@@ -38,7 +40,7 @@ class Belief:
 
     @property
     def holds(self) -> bool:
-        """Whether that process would go on, if it looked now."""
+        """Whether the process's check would still pass."""
         node = self.machine.node
         if node is None or self.machine.incarnation != self.incarnation:
             return False
@@ -50,24 +52,24 @@ class Belief:
 
 
 class CoordinationChecks:
-    """What was promised to whom, and when."""
+    """Records ttls, grants and tokens."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.due: dict[object, float] = {}
-        """By key: the true time before which it must not go."""
+        """For each key: the true time before which it must not expire."""
         self._beliefs: dict[str, list[Belief]] = {}
-        self._of_token: dict[int, int] = {}  # by token, the request
-        self._latest: dict[str, int] = {}  # by name of an exclusive lock, the last token
+        self._of_token: dict[int, int] = {}  # token -> request
+        self._latest: dict[str, int] = {}  # name of an exclusive lock -> last token
         self._token = 0
         self.expired = self.granted = self.fenced = self.refused = 0
 
     def promised(self, key: object, ttl: float) -> None:
-        """A key is about to be asked for that lives so long."""
+        """Called just before a key with a ttl is stored."""
         self.due[key] = self._cluster.loop.now + ttl / DRIFT
 
     def applied(self, machine: Machine, command: bytes, outcome: Outcome) -> None:
-        """An entry was applied for the first time anywhere."""
+        """Called when an entry is applied for the first time on any node."""
         assert machine.node is not None
         state = machine.node.machine
         for change in state._told:
@@ -78,7 +80,7 @@ class CoordinationChecks:
             batch = cmd.decode(command)
             assert isinstance(batch, cmd.Batch)
             if state.sessions[batch.session].used != state.applied_index:
-                return  # a repetition, which changed nothing
+                return  # a duplicate, which changed nothing
             for operation, result in zip(batch.operations, outcome.results, strict=False):
                 if isinstance(operation, cmd.Fenced):
                     self._fenced(operation, result)
@@ -112,7 +114,7 @@ class CoordinationChecks:
             )
 
     def told(self, machine: Machine, request: LockRequest, *, shared: bool, permits: int) -> None:
-        """A process is told that its request is granted."""
+        """Called when a process learns that its request was granted."""
         assert request.state is RequestState.HELD
         self.granted += 1
         others = self._beliefs.setdefault(request.name, [])

@@ -17,19 +17,19 @@ if TYPE_CHECKING:
 
 
 class ElectionChecks:
-    """Who voted for whom, and who led."""
+    """Records all votes and leaders."""
 
     def __init__(self, cluster: Cluster, members: MemberChecks, logs: LogChecks) -> None:
         self._cluster = cluster
         self._members = members
         self._logs = logs
-        self._leaders: dict[int, tuple[str, str]] = {}  # term -> (address, identity)
-        self._sent: dict[tuple[int, str], str] = {}  # (term, identity of the voter) -> for whom, as it was sent
-        self._stored: dict[tuple[int, str], str] = {}  # the same, as it is on its disk
+        self._leaders: dict[int, tuple[str, str]] = {}  # term -> (address, node id)
+        self._sent: dict[tuple[int, str], str] = {}  # (term, voter's node id) -> candidate, in the vote that was sent
+        self._stored: dict[tuple[int, str], str] = {}  # the same for the vote on the voter's disk
         self.leaders_seen = 0
 
     def leader(self, machine: Machine, term: int) -> None:
-        """A node says that it leads a term."""
+        """Check that no other node leads the same term."""
         it = machine.address, machine.disk.node_id
         known = self._leaders.setdefault(term, it)
         if known != it:
@@ -44,7 +44,8 @@ class ElectionChecks:
         voters = []
         for address in sorted(members.voters):
             vote = term, self._members.identity(members, address)
-            # Its own is on disk before it asks; others' may be superseded by a later one in the very commit.
+            # The candidate's own vote is on its disk before it requests others. Another voter's vote may already have
+            # been replaced on disk by a later one.
             if machine.address in (self._stored.get(vote), self._sent.get(vote)):
                 voters.append(address)
         if not members.is_majority(voters):
@@ -65,7 +66,7 @@ class ElectionChecks:
                 )
 
     def vote_stored(self, machine: Machine, vote: schema.Vote) -> None:
-        """A vote is about to be on disk."""
+        """Called just before a vote is committed on a node's disk."""
         known, address = disk_of(machine).shadow.vote, machine.address
         if vote.term < known.term:
             raise Violation("terms", f"{address}: the term on disk goes back from {known} to {vote}")
@@ -76,7 +77,7 @@ class ElectionChecks:
 
     def vote_sent(self, machine: Machine, term: int, candidate: str) -> None:
         stored = disk_of(machine).shadow.vote
-        # A later term on disk does as well: this node will never again vote in the earlier one.
+        # A later term on disk is fine, too, because the node then never votes in the earlier one again.
         if stored.term < term or (stored.term == term and stored.voted_for != candidate):
             raise Violation(
                 "durability", f"{machine.address} votes for {candidate} in term {term}; on its disk: {stored}"

@@ -1,4 +1,5 @@
-"""Invariants of the feature level: nobody is given what its release can't read, and nothing comes before its level."""
+"""Invariants of the feature level: no node gets data that its release can't read, and no command is used before its
+level."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def needed(command: bytes) -> int:
-    """The feature level that a release must know to read an entry."""
+    """Return the lowest feature level that a release must know to read an entry."""
     match cmd.decode(command):
         case cmd.RaiseLevel(level=level):
             return level
@@ -27,12 +28,12 @@ def needed(command: bytes) -> int:
 
 
 class LevelChecks:
-    """Which releases the machines have, and what they are given."""
+    """Checks the data that each machine gets against its release."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._best: dict[str, int] = {}  # by identity: the highest level that a node with this disk ever knew
-        self.raised = 0  # by how many entries
+        self._best: dict[str, int] = {}  # node id -> highest level that a node with this disk ever knew
+        self.raised = 0  # number of entries that raised the level
 
     def started(self, machine: Machine) -> None:
         known = machine.release.level
@@ -40,7 +41,7 @@ class LevelChecks:
         self.readable(machine)
 
     def readable(self, machine: Machine) -> None:
-        """What is on a machine's disk is for its release."""
+        """Check that a machine's release can read its disk."""
         if level_of(disk_of(machine).format) > machine.release.level:
             raise Violation(
                 "levels",
@@ -49,7 +50,7 @@ class LevelChecks:
             )
 
     def written(self, machine: Machine, writes: list[Write]) -> None:
-        """A transaction is about to be durable on a node's disk."""
+        """Called just before a transaction is committed on a node's disk."""
         for write in writes:
             if isinstance(write, Row) and (level := needed(write.command)) > machine.release.level:
                 raise Violation(
@@ -58,7 +59,7 @@ class LevelChecks:
                 )
 
     def applied(self, machine: Machine, index: int, command: bytes) -> None:
-        """A node is about to apply an entry."""
+        """Called just before a node applies an entry."""
         assert machine.node is not None
         level = machine.node.machine.level
         if cmd.raises_level(command):
@@ -68,7 +69,7 @@ class LevelChecks:
             raise Violation("levels", f"entry {index} needs level {needed(command)}, and the cluster has {level}")
 
     def proposed(self, machine: Machine, command: bytes) -> None:
-        """A leader adds an entry of its own."""
+        """Called when a leader appends a new entry to its log."""
         if not cmd.raises_level(command):
             return
         self.raised += 1
@@ -79,7 +80,8 @@ class LevelChecks:
                 raise Violation("levels", f"{machine.address} raises the level, and {address} never knew it")
 
     def settled(self, machines: list[Machine]) -> str | None:
-        """What has yet to become of the level, now that all these members run; None: nothing."""
+        """Return a message if the level is still too low on some of these members, or None. They must all be
+        running."""
         known = min(machine.release.level for machine in machines)
         behind = [m.address for m in machines if m.node is not None and m.node.machine.level < known]
         return f"the level is below {known} on {behind}" if behind else None

@@ -1,4 +1,4 @@
-"""Invariants of the log: what matches, what is stored, what is committed (Raft, figure 3)."""
+"""Invariants of the log: log matching, durability and commitment (Raft, figure 3)."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 class LogChecks:
-    """Every entry that was ever on a disk, and those that were committed."""
+    """Records every entry that was ever on a disk, and which ones were committed."""
 
     def __init__(self, cluster: Cluster, members: MemberChecks) -> None:
         self._cluster = cluster
         self._members = members
-        self._entries: dict[tuple[int, int], tuple[int, int]] = {}  # (index, term) -> (checksum, term before)
-        self._replaced: dict[tuple[str, int, int], int] = {}  # (identity, index, term) -> the term that cut it off
+        self._entries: dict[tuple[int, int], tuple[int, int]] = {}  # (index, term) -> (checksum, previous entry's term)
+        self._replaced: dict[tuple[str, int, int], int] = {}  # (node id, index, term) -> term in which it was cut off
         self.commits: dict[int, int] = {}  # index -> term
-        self._committed_in: dict[int, int] = {}  # index -> the term that it was committed in, which may be later
+        self._committed_in: dict[int, int] = {}  # index -> the term in which it was committed, which may be later
         self.highest_commit = 0
         self.commit_times: list[float] = []
         self.commit_indices: list[int] = []
@@ -33,7 +33,7 @@ class LogChecks:
     # -- on disk ------------------------------------------------------------------------------------------------------
 
     def written(self, machine: Machine, writes: list[Write]) -> None:
-        """A transaction is about to be durable on a node's disk."""
+        """Called just before a transaction is committed on a node's disk."""
         shadow, address = disk_of(machine).shadow, machine.address
         start = next((write for write in reversed(writes) if isinstance(write, schema.LogStart)), shadow.start)
         if start.index < shadow.start.index:
@@ -69,7 +69,7 @@ class LogChecks:
     # -- acknowledged -------------------------------------------------------------------------------------------------
 
     def acknowledges(self, machine: Machine, leader: str, reply: AppendReply) -> None:
-        """What is acknowledged is on disk, and is the leader's own, which the leader of that term has in memory."""
+        """Check that the acknowledged entries are on the follower's disk, and that they match the leader's log."""
         shadow, index = disk_of(machine).shadow, reply.match_index
         if index > shadow.last_index():
             raise Violation(
@@ -87,7 +87,7 @@ class LogChecks:
             )
 
     def acknowledges_snapshot(self, machine: Machine, reply: SnapshotReply) -> None:
-        """A snapshot that is acknowledged is on disk."""
+        """Check that an acknowledged snapshot is on disk."""
         last = disk_of(machine).shadow.last_index()
         if reply.last_index > last:
             raise Violation(
@@ -96,8 +96,11 @@ class LogChecks:
             )
 
     def knows_its_followers(self, machine: Machine, matches: dict[str, int]) -> None:
-        """What a leader counts as stored elsewhere is what it has itself. It is there, or was until the leader of a
-        later term had it cut off: an acknowledgement may come late. `matches` was so before."""
+        """Check that the entries which a leader counts as stored on a follower are on its disk.
+
+        The follower may since have cut them off for the leader of a later term, because acknowledgements can arrive
+        late. `matches` has the match indices that were checked before.
+        """
         assert machine.node is not None
         engine = machine.node.engine
         for address in engine.state.members.all - {machine.address}:
@@ -122,10 +125,11 @@ class LogChecks:
     # -- committed ----------------------------------------------------------------------------------------------------
 
     def complete(self, machine: Machine, term: int) -> None:
-        """Who leads a term holds everything committed before: by log matching the last of these stands for all."""
+        """Check that a new leader has all entries that were committed before. Because logs match, it is enough to check
+        the last one."""
         assert machine.node is not None
         log = machine.node.engine.log
-        # An entry of an earlier term may be committed in a later one, of which a leader that was paused need not know.
+        # Ignore entries that were committed in this term or a later one. A leader that was paused need not know them.
         index = self.highest_commit
         while index and self._committed_in[index] >= term:
             index -= 1
@@ -137,7 +141,7 @@ class LogChecks:
             )
 
     def committed_on(self, machine: Machine, old: int, new: int) -> None:
-        """A node takes more as committed."""
+        """Check the entries that a node has just learned to be committed."""
         assert machine.node is not None
         log = machine.node.engine.log
         for index in range(max(old, log.start.index - 1) + 1, new + 1):
@@ -161,7 +165,7 @@ class LogChecks:
                 "state machine safety",
                 f"{machine.address} takes entry {index} of term {term} as committed, which was committed with {known}",
             )
-        # The first to know is the leader, and it counts by the configuration that is in force there.
+        # The leader is the first to know, and it uses its own current configuration.
         engine = machine.node.engine
         self.commits[index] = term
         self._committed_in[index] = engine.state.term

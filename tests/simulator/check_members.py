@@ -1,7 +1,7 @@
-"""Invariants of membership (thesis, chapter 4), and the one true record of all configurations.
+"""Invariants of membership (thesis, chapter 4), and a record of all configurations.
 
-Identities count here, not addresses: a disk that was replaced is another member, and what was on the old one stays to
-its credit.
+Members are identified by node id, not by address. A replaced disk is a new member, and the old disk still counts as
+holding its entries.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ if TYPE_CHECKING:
 
 
 class MemberChecks:
-    """All configurations that were ever in a log, and those that were committed."""
+    """Records all configurations that were ever in a log, and which ones were committed."""
 
     def __init__(self) -> None:
-        self._founders: dict[str, str] = {}  # address -> identity
-        self._in_logs: dict[int, dict[int, MemberSet]] = {}  # index -> term -> what the entry says
+        self._founders: dict[str, str] = {}  # address -> node id
+        self._in_logs: dict[int, dict[int, MemberSet]] = {}  # index -> term -> configuration
         self._committed: list[MemberSet] = []  # oldest first
-        self._terms: set[int] = set()  # those of which an entry is committed
-        self._shadows: dict[str, Shadow] = {}  # by identity; also of disks that are lost
+        self._terms: set[int] = set()  # terms with a committed entry
+        self._shadows: dict[str, Shadow] = {}  # node id -> shadow, including lost disks
 
     def new_disk(self, disk: CheckedDisk) -> None:
-        """A disk came into a machine."""
+        """Called when a machine gets a new disk."""
         self._shadows[disk.node_id] = disk.shadow
 
     def founded(self, founders: dict[str, str]) -> None:
-        """The cluster begins, with these addresses and identities."""
+        """Called when the cluster is founded, with the address and the node id of each founder."""
         self._founders = founders
         self._committed = [MemberSet(0, frozenset(founders))]
 
@@ -47,20 +47,20 @@ class MemberChecks:
 
     @property
     def changes(self) -> int:
-        """How many were committed."""
+        """The number of committed changes."""
         return len(self._committed) - 1
 
     def identity(self, members: MemberSet, address: str) -> str:
-        """Who stands for an address in a configuration. One that names nobody means the founder."""
+        """Return the node id at an address. If the configuration has none, it is the founder's."""
         return members.node_ids.get(address) or self._founders.get(address, "")
 
     def is_member(self, machine: Machine) -> bool:
-        """Whether this machine, with this disk, is in the last committed configuration."""
+        """Whether this machine, with its current disk, is a member in the last committed configuration."""
         latest = self.latest
         return machine.address in latest.all and self.identity(latest, machine.address) == machine.disk.node_id
 
     def holders(self, members: MemberSet, index: int, term: int) -> list[str]:
-        """The voters on whose disks an entry is, or was when the disk was lost."""
+        """Return the voters that have an entry on their disk, or had it when the disk was lost."""
         return [
             address
             for address in sorted(members.voters)
@@ -68,13 +68,13 @@ class MemberChecks:
         ]
 
     def shadow(self, members: MemberSet, address: str) -> Shadow | None:
-        """What is on the disk that a configuration means by an address."""
+        """Return the shadow of a member's disk."""
         return self._shadows.get(self.identity(members, address))
 
     # -- what happens -------------------------------------------------------------------------------------------------
 
     def appended(self, machine: Machine, log: CachedLog, entries: Sequence[Entry]) -> None:
-        """Entries are about to join a log in memory: a leader's own, or those of another one."""
+        """Called before entries are appended to a node's log in memory."""
         before: MemberSet | None = None
         for entry in entries:
             if not cmd.is_configuration(entry.command):
@@ -90,7 +90,7 @@ class MemberChecks:
             before = members
 
     def _is_sound(self, machine: Machine, before: MemberSet, members: MemberSet, term: int) -> None:
-        """A leader makes a change (4.1, 4.2)."""
+        """Check a leader's change of the configuration (4.1, 4.2)."""
         who = f"{machine.address} changes the members from {before} to {members} in term {term}"
         if before not in self._committed:
             raise Violation("one change at a time", f"{who}, and the former are not committed")
@@ -107,14 +107,15 @@ class MemberChecks:
                 raise Violation("identity", f"{who}: {address} would be another node")
 
     def committed(self, index: int, term: int) -> None:
-        """An entry is committed."""
+        """Called when an entry is committed."""
         self._terms.add(term)
         members = self._in_logs.get(index, {}).get(term)
         if members is not None:
             self._committed.append(members)
 
     def by_log(self, log: CachedLog, below: int = 1 << 62) -> MemberSet:
-        """The configuration that a log says is in force: its last one, or what was committed where it begins."""
+        """Return the configuration that a log puts in force: its last one, or else the one committed at the log's
+        start."""
         start = log.start.index
         for index in sorted(self._in_logs, reverse=True):
             if index <= start:
@@ -126,8 +127,8 @@ class MemberChecks:
         return self._committed[bisect_right(self._committed, start, key=lambda members: members.index) - 1]
 
     def in_force(self, machine: Machine) -> None:
-        """A node goes by its log's last configuration, or by one that is committed and later, or at the same place: the
-        entry there is not committed then, and will be cut off."""
+        """Check that a node uses the last configuration in its log, or a committed one with at least the same index. If
+        the index is the same, the entry in the log is not committed, and will be cut off."""
         assert machine.node is not None
         engine = machine.node.engine
         members, expected = engine.state.members, self.by_log(engine.log)
@@ -137,12 +138,12 @@ class MemberChecks:
             )
 
     def left(self, machine: Machine) -> None:
-        """A node stopped because it believes to be no member any more."""
+        """Called when a node has stopped because it considers itself removed."""
         if self.is_member(machine):
             raise Violation("removed", f"{machine.address} stopped, and is a member: {self.latest}")
 
     def done(self, change: Change) -> None:
-        """Somebody was told that a change is made."""
+        """Check a change that was reported as done."""
         if isinstance(change, AddMember):
             made = any(
                 change.address in members.all and members.node_ids.get(change.address) == change.node_id

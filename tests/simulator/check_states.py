@@ -1,4 +1,5 @@
-"""Invariants of the state: equal everywhere, each effect once, and as fresh as a node believes."""
+"""Invariants of the state: it is the same on all nodes, each write takes effect once, and nodes are as fresh as they
+claim."""
 
 from __future__ import annotations
 
@@ -24,10 +25,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def state_digest(machine: StateMachine) -> bytes:
-    """Stands for all of a state machine."""
+    """Return a digest of the whole state."""
     kept = {**machine.kept, **machine._changes.kept, **machine.coordination.changed_rows}
     state = (
-        machine.revision, machine._next_position, list(machine.items), list(machine.items.values()),
+        machine.revision, machine.next_position, list(machine.items), list(machine.items.values()),
         list(machine.sessions.items()), machine.level,
         sorted((name, data) for name, data in kept.items() if data is not None),
     )  # fmt: skip
@@ -35,7 +36,7 @@ def state_digest(machine: StateMachine) -> bytes:
 
 
 class Effect:
-    """What a write with a marker in its value did, and where."""
+    """The log index and the result of a write that has a marker in its value."""
 
     __slots__ = ("index", "result")
 
@@ -45,7 +46,7 @@ class Effect:
 
 
 class StateChecks:
-    """What the state was at each index, and what each write did."""
+    """Records the state's digest at each index, and the effect of each write."""
 
     def __init__(self, cluster: Cluster, logs: LogChecks, watches: WatchChecks) -> None:
         self._cluster = cluster
@@ -54,12 +55,12 @@ class StateChecks:
         self._digests: dict[int, bytes] = {0: state_digest(StateMachine(_NoCodec()))}
         self.effects: dict[str, Effect] = {}
         self.first_applied = 0
-        self._shown: dict[str, int] = {}  # by node: the last revision that plain reads can have seen
+        self._shown: dict[str, int] = {}  # node id -> last revision that plain reads may have seen
         self.rules: list[Callable[[StateMachine], str | None]] = []
-        """What must hold of every state, on every node; each says what does not."""
+        """Functions that check every state on every node, and return what is wrong with it, or None."""
 
     def applied(self, machine: Machine, index: int, command: bytes, outcome: Outcome) -> None:
-        """A node applied an entry."""
+        """Called when a node has applied an entry."""
         if index > self.first_applied:
             if index != self.first_applied + 1:
                 raise Violation("apply", f"{machine.address} applies {index}; nobody applied {self.first_applied + 1}")
@@ -71,7 +72,7 @@ class StateChecks:
         self.shown(machine)
 
     def state(self, machine: Machine, how: str) -> None:
-        """A node holds the state at some index."""
+        """Check a node's state against that of the other nodes at the same index."""
         if machine.differs:
             return
         assert machine.node is not None
@@ -90,7 +91,7 @@ class StateChecks:
             )
 
     def shown(self, machine: Machine) -> None:
-        """What plain reads see on a node never goes back, also over a restart."""
+        """Check that plain reads on a node never go back, even after a restart."""
         node = machine.node
         assert node is not None
         if node.copied:
@@ -115,17 +116,18 @@ class StateChecks:
                 raise Violation("exactly once", f"{marker} was applied by entry {known.index} and again by {index}")
 
     def _is_repetition(self, batch: cmd.Batch, index: int) -> bool:
-        """Whether the state machine says that this entry changed nothing: its session was last used before."""
+        """Whether the state machine treated this entry as a duplicate, which changes nothing: it has not updated the
+        session."""
         for machine in self._cluster.machines.values():
             if machine.node is not None and machine.node.machine.applied_index == index:
                 session = machine.node.machine.sessions.get(batch.session)
                 return session is not None and session.used < index
         return False
 
-    # -- knowledge --------------------------------------------------------------------------------------------------
+    # -- freshness and acknowledgements -------------------------------------------------------------------------------
 
     def fresh(self, machine: Machine, fresh_as_of: float, applied: int) -> None:
-        """A node believes to have applied all that was committed at a time."""
+        """Check a node which claims to have applied everything that was committed at a certain time."""
         since = self._cluster.loop.now if fresh_as_of == float("inf") else machine.true_time(fresh_as_of)
         position = bisect_right(self._logs.commit_times, since - 1e-6)
         index = self._logs.commit_indices[position - 1] if position else 0
@@ -138,7 +140,7 @@ class StateChecks:
             )
 
     def acknowledged(self, machine: Machine, marker: str, result: Any) -> None:
-        """A client got the result of a write whose value is marked."""
+        """Check the result that a client gets for a write with a marker."""
         effect = self.effects.get(marker)
         if effect is None:
             raise Violation("exactly once", f"{machine.address}: {marker} was acknowledged and never applied")
@@ -150,7 +152,7 @@ class StateChecks:
 
 
 class _NoCodec:
-    """For a state machine that never applies anything."""
+    """The codec of a state machine that never applies anything."""
 
     def encode(self, value: Any, /) -> bytes:
         raise NotImplementedError
@@ -160,7 +162,7 @@ class _NoCodec:
 
 
 def marker_of(operation: cmd.Operation) -> str | None:
-    """What tells a write from all others: the value it brings."""
+    """Return the marker in the value of a write, which is unique, or None if it has no value."""
     if isinstance(operation, cmd.Update):
         value = operation.items[0][1]
     elif isinstance(operation, cmd.Put | cmd.Add | cmd.SetDefault | cmd.CompareAndSet | cmd.Replace):

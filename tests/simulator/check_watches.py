@@ -1,5 +1,5 @@
-"""Invariants of watches: what the log says happened, derived from commands and results by a model of its own, and what
-watchers are told of it."""
+"""Invariants of watches. A separate model derives all changes from the commands and their results, and checks what
+watchers get against them."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ if TYPE_CHECKING:
     from replidict.testing.simulator.machine import Machine
 
 LEASED = encode("leased")
-"""The value of a key that ends with a lease."""
+"""The value of the keys that are attached to a lease."""
 
 Told = tuple[str, bytes, bytes | None, bytes | None]
-"""(kind, key as it is stored, value, previous value)"""
+"""(kind, encoded key, value, previous value)"""
 
 
 class WatchChecks:
-    """All changes since the beginning, by revision."""
+    """Records all changes, by revision."""
 
     def __init__(self) -> None:
         self.truth: list[list[Told]] = [[]]
         self._items: dict[Hashable, tuple[bytes, bytes]] = {}
 
     def applied(self, machine: Machine, command: bytes, outcome: Outcome) -> None:
-        """An entry was applied for the first time anywhere."""
+        """Called when an entry is applied for the first time on any node."""
         assert machine.node is not None
         revision = machine.node.machine.revision
         if revision == len(self.truth) - 1:
             return
-        ended = machine.node.machine._told  # what has ended by itself, or with a lease: `check_coordination` says when
+        ended = machine.node.machine._told  # keys that expired or whose lease ended
         if not isinstance(outcome, BatchApplied):
             self.truth.append(
                 [self._removed(place(each.key), "expire") for each in ended if each.revision == len(self.truth)]
@@ -64,7 +64,7 @@ class WatchChecks:
             )
 
     def _done(self, operation: cmd.Operation, result: cmd.Result) -> list[Told] | None:
-        """What an operation changed that gave this; None if it changed nothing."""
+        """Return the changes made by an operation with this result, or None if it changed nothing."""
         if isinstance(result, str) or result is False or result is None:
             return None
         match operation:
@@ -120,10 +120,10 @@ class WatchChecks:
         stored, previous = self._items.pop(key)
         return kind, stored, None, previous
 
-    # -- what watchers are told ---------------------------------------------------------------------------------------
+    # -- what watchers get --------------------------------------------------------------------------------------------
 
     def told(self, who: str, interest: Interest, last: int, revision: int, changes: Sequence[KeyChange]) -> None:
-        """Somebody who was at `last` is told of a revision."""
+        """Check the changes that a watcher gets for a revision, after it had reached `last`."""
         self.passed(who, interest, last, revision - 1)
         expected = self._of(interest, revision) if last < revision < len(self.truth) else None
         found = [(each.kind, each.key, each.value, each.previous) for each in changes]
@@ -131,7 +131,8 @@ class WatchChecks:
             raise Violation("watch", f"{who}, at {last}, is told {found} of {revision}; it was {expected}")
 
     def passed(self, who: str, interest: Interest, last: int, revision: int) -> None:
-        """Somebody takes it that nothing of interest happened behind `last`, up to a revision."""
+        """Check that a watcher which skips the revisions after `last`, up to `revision`, misses no change that it
+        wants."""
         for missed in range(last + 1, min(revision + 1, len(self.truth))):
             if events := self._of(interest, missed):
                 raise Violation("watch", f"{who} went from {last} on to {revision}, and was never told {events}")
@@ -140,6 +141,6 @@ class WatchChecks:
         return [told for told in self.truth[revision] if interest.covers(place(told[1]))]
 
     def markers(self) -> Counter[str]:
-        """By how many commands each value was set, by its marker."""
+        """Return how many commands set each value, by the value's marker."""
         commands = ({told[2] for told in command if told[2] is not None} for command in self.truth)
         return Counter(str(decode(value)).split("|")[0] for values in commands for value in values)

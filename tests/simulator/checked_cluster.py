@@ -1,4 +1,4 @@
-"""A simulation that is checked at every step."""
+"""A simulated cluster whose invariants are checked at every step."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from typing_extensions import override
 
 from replidict.options import Options
 from replidict.storage.directory import Beginning
-from replidict.testing.simulator.machine import Disk, Machine
-from replidict.testing.simulator.simulate import World
+from replidict.testing.simulator.machine import Disk, Machine, World
 from tests.simulator.disk import CheckedDisk
 from tests.simulator.invariants import Checker
 
 
 class Cluster(World):
-    """All machines, and what they share; `checker` sees everything that happens to them."""
+    """All machines, with a `checker` that observes everything that happens to them."""
 
     checker: Checker
 

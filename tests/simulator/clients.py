@@ -1,12 +1,12 @@
-"""The workload: clients on every node that write and read, and remember what they were told.
+"""Clients on every node that write and read, and record what they were told.
 
-Rules kept here:
+Rules:
 
-1. A client waits for one operation at a time, up to its deadline; then it goes on, and what becomes known of the
-   operation later is still noted.
-2. Every value is written once in a run, so it tells which write it came from. Some are padded, to have large messages.
-3. What a client was told becomes a history for the linearizability checker; a write that surely was not applied must
-   never show an effect.
+1. A client waits for one operation at a time, until its deadline. Then it continues with the next one, but still
+   records what it learns about the previous one.
+2. Each written value is unique in a run, so it identifies the write. Some values are padded, to get large messages.
+3. What the clients were told is checked for linearizability. A write that was certainly not applied must never have an
+   effect.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ SPANNING = {**SINGLE, "update": 3, "popitem": 2, "clear": 0.3, "len": 1, "snapsh
 
 @dataclass(frozen=True)
 class Workload:
-    """How much is done, and what."""
+    """What the clients do, and how much."""
 
-    clients: int = 2  # on each node
-    pause: float = 0.3  # seconds between two operations of a client, on average
+    clients: int = 2  # number of clients on each node
+    pause: float = 0.3  # mean number of seconds between two operations of a client
     timeout: tuple[float, float] = (0.3, 3.0)
     keys: tuple[Hashable, ...] = ("a", "b", "c")
-    spanning: bool = False  # operations on several keys, too
-    padding: int = 0  # bytes added to some values, at most
-    burst: float = 0.0  # how likely a client goes on at once
+    spanning: bool = False  # also use operations on several keys
+    padding: int = 0  # maximum number of bytes added to a value
+    burst: float = 0.0  # probability that a client continues without a pause
 
 
 @dataclass
 class Told:
-    """What clients were told, in numbers."""
+    """How often the clients got each kind of answer."""
 
     done: int = 0
     not_committed: int = 0
@@ -61,7 +61,7 @@ class Told:
 
 @dataclass
 class Call:
-    """One operation of one client."""
+    """An operation of a client."""
 
     client: str
     machine: Machine
@@ -73,24 +73,24 @@ class Call:
     operation: cmd.Operation | None = None
     write: Write | None = None
     read: Read | None = None
-    settled: bool = False  # nothing more will be told
-    answered: bool = False  # there was a result
+    settled: bool = False  # no answer will follow
+    answered: bool = False  # a result has arrived
     given_up: bool = False
     timer: Timer | None = None
 
 
 @dataclass
 class History:
-    """All that clients were told."""
+    """The answers that the clients got."""
 
     operations: list[Operation] = field(default_factory=list)
     open: dict[int, Call] = field(default_factory=dict)
-    refused: list[str] = field(default_factory=list)  # markers of writes that surely were not applied
+    refused: list[str] = field(default_factory=list)  # markers of writes that were certainly not applied
     told: Told = field(default_factory=Told)
 
 
 class Client:
-    """One client on one machine."""
+    """A client on a machine."""
 
     def __init__(self, name: str, machine: Machine, workload: Workload, history: History, rng: random.Random) -> None:
         self.name = name
@@ -114,7 +114,8 @@ class Client:
         self._next(self._rng.random() * self._workload.pause)
 
     def _node_ended(self) -> None:
-        """The process is gone, and this client's call with it; one that was never sent surely has no effect."""
+        """The node's process has ended, and with it the client's call. If the write was never sent, it certainly has no
+        effect."""
         call, self._present = self._present, None
         if self._timer is not None:
             self._timer.cancel()
@@ -130,7 +131,7 @@ class Client:
             call.timer.cancel()
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no more operations."""
         self._stopped = True
 
     def _next(self, delay: float) -> None:
@@ -250,7 +251,7 @@ class Client:
         assert write is not None
         if call.settled:
             if call.given_up and not write.sent:
-                return  # taken back by its caller; a node that stops tells everybody
+                return  # a node that stops also fails withdrawn writes
             raise Violation("answers", f"{self.name}: {call.operation} was answered twice")
         if write.error is not None:
             self._failed(call, write.error)
@@ -280,7 +281,7 @@ class Client:
             self._seen[call.key] = operation.value
 
     def _failed(self, call: Call, error: ReplidictError) -> None:
-        """The node refused it or stopped. What was never sent surely was not applied."""
+        """Handle an error. A write that was never sent was certainly not applied."""
         if call.write is not None and not call.write.sent:
             self._refused(call)
             return
@@ -342,7 +343,7 @@ def _marker(value: bytes) -> str:
 
 
 def _plain(call: Call, result: cmd.Result) -> Any:
-    """A result as a dict would give it."""
+    """Return the result that a dict would give."""
     if isinstance(call.operation, cmd.Pop | cmd.SetDefault):
         return None if result is None else _marker(result)  # type: ignore[arg-type]
     if isinstance(call.operation, cmd.PopItem):
@@ -354,7 +355,7 @@ def _plain(call: Call, result: cmd.Result) -> Any:
 
 
 def _operation(call: Call, ret: float | None, result: Any) -> Operation:
-    """The entry of the history. A `setdefault` is an `add` or, if the key was there, a read of its value."""
+    """Return the operation for the history. A `setdefault` counts as an `add`, or as a read if the key existed."""
     kind, argument = call.kind, call.argument
     if kind == "setdefault":
         if ret is None or result == argument:
@@ -365,7 +366,7 @@ def _operation(call: Call, ret: float | None, result: Any) -> Operation:
 
 
 def complete_history(history: History) -> list[Operation]:
-    """All operations, with those whose outcome is not known."""
+    """Return all operations, including those with an unknown outcome."""
     unknown = [
         _operation(call, None, None)
         for call in history.open.values()

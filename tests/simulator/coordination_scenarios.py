@@ -1,4 +1,4 @@
-"""Stories told by hand, of ttls and locks: for what a random run meets too seldom."""
+"""Scenarios with ttls and locks (see `scenarios`)."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _passes(machine: Machine, request: LockRequest) -> bool:
 
 
 def a_follower_that_says_what_time_it_is(cluster: Cluster) -> None:
-    """A follower proposes a `Tick` of its own: nothing expires by it."""
+    """A follower proposes a `Tick`, and nothing expires."""
     cluster.start()
     first = a_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
@@ -57,7 +57,7 @@ def a_follower_that_says_what_time_it_is(cluster: Cluster) -> None:
 
 
 def leaders_that_come_and_go(cluster: Cluster) -> None:
-    """The leader dies every two seconds: a ttl of six seconds is over three seconds after that at the latest."""
+    """A key with a ttl of six seconds is gone after nine, although the leader crashes every two seconds."""
     cluster.start()
     a_leader(cluster)
     _set(next(iter(cluster.machines.values())), "key", 6.0)
@@ -77,8 +77,10 @@ def leaders_that_come_and_go(cluster: Cluster) -> None:
 
 
 def an_answer_that_takes_long(cluster: Cluster) -> None:
-    """A holder's renewal reaches the leader, and the answer takes nearly an election timeout; then the holder is cut
-    off. When the next one has the lock, the first one knows that it has it no more."""
+    """A holder knows that it has lost its lock when the next one gets it.
+
+    The answer to its last renewal took nearly an election timeout. Then the holder was cut off.
+    """
     cluster.start()
     first = a_leader(cluster)
     holder, other = (machine for machine in cluster.machines.values() if machine is not first)
@@ -100,7 +102,7 @@ def an_answer_that_takes_long(cluster: Cluster) -> None:
 
 
 def one_that_leaves_the_line(cluster: Cluster) -> None:
-    """One holds the lock, another waits and gives up: the first one holds it still, and the next in line waits on."""
+    """If a waiter gives up, the holder keeps the lock, and the next one in the queue continues to wait."""
     cluster.start()
     first = a_leader(cluster)
     holder, other = (machine for machine in cluster.machines.values() if machine is not first)

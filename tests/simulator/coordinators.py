@@ -1,11 +1,12 @@
-"""A workload of ttls, leases, locks, semaphores and fenced writes, on every node beside the clients.
+"""Processes on every node that use ttls, leases, locks, semaphores and fenced writes.
 
-Rules kept here:
+Rules:
 
-1. Each process asks for one thing at a time, by the product's own registries, and gives up after a while.
-2. Keys with a ttl are new each time, so what became of one says all. Some are counters: the second increment, with a
-   shorter ttl, must not end them earlier.
-3. At the end everybody lets go: then, within the longest ttl and a moment, nothing of it must be left.
+1. Each process has at most one lock or request and one lease at a time, and gives them up after a while. It uses the
+   package's own `LockRequests` and `HeldLeases`.
+2. Every key with a ttl is new, so it is clear when it must expire. Some keys are counters: a second increment with a
+   shorter ttl must not make them expire earlier.
+3. At the end, all processes release everything. Soon after the longest ttl, nothing may be left.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ NAMES = (("lock", 0), ("shared", 0), ("pool", 2))
 
 
 class Coordinator:
-    """One on each machine."""
+    """The process on one machine."""
 
     def __init__(self, machine: Machine, checks: CoordinationChecks) -> None:
         self._machine, self._checks = machine, checks
@@ -53,7 +54,7 @@ class Coordinator:
         self._loop.after(self._rng.expovariate(1 / 0.7), partial(self._act, incarnation))
 
     def stop(self) -> None:
-        """Let go of everything."""
+        """Release everything."""
         self._stopped = True
         if self._machine.node is not None:
             self._let_go(self._machine.node)
@@ -82,7 +83,7 @@ class Coordinator:
             pass  # the node is about to stop
 
     def _set(self, node: LocalNode) -> None:
-        """A key with a ttl, or on the lease."""
+        """Store a key with a ttl, or one that is attached to the lease."""
         self._count += 1
         key = f"ttl {self._machine.name} {self._machine.incarnation} {self._count}"
         ttl = self._rng.choice(TTLS)
@@ -101,7 +102,7 @@ class Coordinator:
         node.proposals.submit(Write(expiring, 100, lambda: None))
 
     def _ask(self, node: LocalNode) -> None:
-        """A lock, or give back the one that is held or waited for."""
+        """Request a lock, or release or withdraw the current one."""
         if self._request is not None and self._request.state is not RequestState.OVER:
             if self._rng.random() < 0.7:
                 node.locks.withdraw(self._request)
@@ -122,7 +123,7 @@ class Coordinator:
         node.locks.ask(request, wanted, self._rng.random() < 0.8)
 
     def _fence(self, node: LocalNode) -> None:
-        """A write with the token of what is held, or was."""
+        """Write with the token of the current lock, which may have been lost."""
         if self._request is not None and self._request.token:
             fenced = cmd.Fenced(self._request.name, self._request.token, cmd.Put(encode_key("fenced"), encode("x")))
             node.proposals.submit(Write(fenced, 100, lambda: None))
@@ -132,7 +133,7 @@ class Coordinator:
                 self._request = None
 
     def _open(self, node: LocalNode) -> None:
-        """A lease, or the end of the one that there is."""
+        """Open a lease, or revoke the current one."""
         if self._lease is None or self._lease.lost.is_set():
             self._lease, _ = node.leases.ask(self._rng.choice(TTLS), lambda: None)
         elif self._rng.random() < 0.3:
@@ -141,10 +142,10 @@ class Coordinator:
 
 
 def nothing_is_left(cluster: Cluster) -> None:
-    """All faults are over, and everybody has let go: what had a ttl is gone, in time, and no lock has a ghost."""
+    """Check that all keys with a ttl, all locks and all leases are gone in time after the last fault."""
 
     def left() -> list[str]:
-        for machine in members(cluster):  # of others, one may not know yet, or not be able to learn, that it is none
+        for machine in members(cluster):  # a removed node may not know yet that it was removed
             if machine.node is not None:
                 state = machine.node.machine
                 mortal = [str(key) for key in state.items if str(key).startswith("ttl ")]

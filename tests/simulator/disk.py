@@ -1,11 +1,11 @@
-"""Simulated disks that fail, and that are held against what was committed.
+"""Simulated disks that can fail, and that record what was committed.
 
-Rules kept here:
+Rules:
 
-1. Faults come at the moments that matter: when a transaction begins, at a write, before a commit and after it. An error
-   after a commit is the worst one: stored, but reported as failed.
-2. `Shadow` says what is durably there, kept up by triggers and commits, so that an acknowledgement can be held against
-   it at once. That it tells the truth is checked against the tables at each restart.
+1. A fault can happen when a transaction begins, at a write, before a commit or after it. An error after a commit is the
+   worst one, because the data is stored although the commit seems to have failed.
+2. `Shadow` records what is on disk, by means of triggers and commits, so each acknowledgement can be checked against it
+   immediately. At the end of a run, the shadow itself is checked against the tables.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from replidict.storage import schema
 from replidict.storage.directory import Beginning
-from replidict.storage.large_values import ENTRY_BITS, log_rows
+from replidict.storage.log import ENTRY_BITS, log_rows
 from replidict.testing.simulator.machine import Crash, Disk, Machine
 
 Point = Literal["begin", "write", "commit", "committed"]
@@ -29,28 +29,28 @@ POINTS: tuple[Point, ...] = ("begin", "write", "commit", "committed")
 
 @dataclass
 class Fault:
-    """A fault that happens once, at the `skip`-th statement of its kind from now on."""
+    """A fault that happens once. `skip` is the number of statements of its kind that succeed before it."""
 
     point: Point
     skip: int
     crash: bool
-    memory: bool = False  # SQLite has no memory left, which is no error of the disk
+    memory: bool = False  # SQLite runs out of memory, which is not a disk error
 
     def error(self) -> Exception:
-        """The error that it shows as."""
+        """Return the exception that SQLite raises."""
         return MemoryError() if self.memory else sqlite3.OperationalError("disk I/O error")
 
 
 @dataclass
 class Shadow:
-    """What is durable on a disk."""
+    """What is durably stored on a disk."""
 
     log: dict[int, tuple[int, int]] = field(default_factory=dict)  # index -> (term, checksum of the row)
     start: schema.LogStart = field(default_factory=schema.LogStart)
     vote: schema.Vote = field(default_factory=schema.Vote)
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether the entry is there, or covered by the state table."""
+        """Whether the entry is in the log, or included in the state table."""
         if index <= self.start.index:
             return True
         row = self.log.get(index)
@@ -61,7 +61,7 @@ class Shadow:
 
 
 class Row(NamedTuple):
-    """A log entry as it was written."""
+    """A row of the log."""
 
     number: int
     term: int
@@ -70,7 +70,7 @@ class Row(NamedTuple):
 
 
 Write: TypeAlias = "Row | int | schema.Vote | schema.LogStart"
-"""A log entry put, the index of one deleted, or a fact."""
+"""A log entry that was stored, the index of one that was deleted, or a fact that was stored."""
 
 _TRIGGERS = """
     PRAGMA temp_store = MEMORY;
@@ -85,7 +85,7 @@ _TRIGGERS = """
     CREATE TEMP TRIGGER update_fact AFTER UPDATE ON main.fact
         BEGIN SELECT simulator_fact(new.name, new.data); END;
 """
-"""They see every change, by whatever statement."""
+"""Report every change of the log and of the facts, whichever statement makes it."""
 
 _ODD_VALUES = [
     (
@@ -108,7 +108,7 @@ _ODD_VALUES = [
 
 
 class CheckedDisk(Disk):
-    """One node's disk, with faults and a shadow."""
+    """A node's disk, with faults and a shadow."""
 
     def __init__(self, address: str, beginning: Beginning, on_commit: Callable[[list[Write]], None]) -> None:
         super().__init__(address, beginning)
@@ -119,12 +119,12 @@ class CheckedDisk(Disk):
 
     @property
     def format(self) -> int:
-        """The format of the file, as it is durably there."""
+        """The format of the database file, as stored on disk."""
         return schema.format_of(self._anchor)
 
     @property
     def has_large_values(self) -> bool:
-        """Whether some may be stored apart from the rows that they belong to."""
+        """Whether the format stores large values separately."""
         return schema.has_large(self.format)
 
     @override
@@ -145,7 +145,7 @@ class CheckedDisk(Disk):
                 shadow.start = write
 
     def differences(self) -> str | None:
-        """Where the tables and the shadow part, if they do."""
+        """Return a difference between the tables and the shadow, or None."""
         rows = {
             index: (term, crc)
             for index, term, crc in self._anchor.execute("SELECT idx, term, crc FROM log ORDER BY idx")
@@ -166,7 +166,7 @@ class CheckedDisk(Disk):
         return self._odd_large_value() if self.has_large_values else None
 
     def _odd_large_value(self) -> str | None:
-        """One that is missing, or one too many, if there is any."""
+        """Return which large values are missing or superfluous, or None."""
         first = self.shadow.start.index + 1 << ENTRY_BITS
         for what, sql in _ODD_VALUES:
             odd = self._anchor.execute(sql, {"first": first}).fetchall()
@@ -175,7 +175,7 @@ class CheckedDisk(Disk):
         return None
 
     def strike(self, point: Point) -> None:
-        """Fail here, if that is due."""
+        """Raise an error if a fault is due at this point."""
         if self.full and point == "write":
             self.hits += 1
             raise sqlite3.OperationalError("database or disk is full")
@@ -193,7 +193,7 @@ class CheckedDisk(Disk):
 
 
 class _Connection:
-    """The part of `sqlite3.Connection` that the store uses, with faults."""
+    """The methods of `sqlite3.Connection` that the store uses, with faults."""
 
     def __init__(self, disk: CheckedDisk, inner: sqlite3.Connection) -> None:
         self._disk = disk
@@ -231,7 +231,7 @@ class _Connection:
         disk.strike("write")
         cursor = inner.execute(sql, parameters)
         if not inner.in_transaction and self._writes:
-            self._committed()  # a write outside of a transaction commits by itself
+            self._committed()  # a statement outside a transaction is committed immediately
         return cursor
 
     def _committed(self) -> None:
@@ -241,14 +241,14 @@ class _Connection:
         self._disk.committed(writes)
 
     def _whole(self, write: Write) -> Write:
-        """An entry with the large values that were cut out of its row."""
+        """Return a log entry with its large values, which are stored separately."""
         if not isinstance(write, Row):
             return write
         found = [command for _, _, command, *_ in log_rows(self._inner, self._disk.format, write.number, write.number)]
         return write._replace(command=found[0]) if found else write
 
     def close(self) -> None:
-        """Whatever was not committed is rolled back."""
+        """Close the connection, which rolls back an open transaction."""
         self._inner.close()
 
 

@@ -1,8 +1,8 @@
-"""Stories of a replica that differs: a row that is not what was written, with a right checksum, or a command applied in
-another way. The seed draws which row of which node, and what becomes of it.
+"""Scenarios in which the state of one or two nodes differs, because a row was changed together with its checksum, or
+because a command was applied differently.
 
-Who differs is not held against the others by the checks of states; what the stories ask for is that it stops, in time,
-and that nobody else does.
+The seed decides which node and which row. The nodes that differ must stop in time, and no others may stop. The usual
+checks of the state ignore them.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.scenarios import a_leader, put, until
 
 WITHIN = 10.0
-"""Simulated seconds after a write within which who differs must have stopped."""
+"""How soon after a write a node that differs must stop, in simulated seconds."""
 
 
 def _some_content(cluster: Cluster) -> tuple[Machine, list[Machine]]:
-    """A cluster with a few keys: its leader, and the others."""
+    """Start a cluster and store a few keys. Returns the leader and the other machines."""
     cluster.start()
     first = a_leader(cluster)
     writes = [put(first, number, key=f"key {number}") for number in range(5)]
@@ -36,7 +36,7 @@ def _some_content(cluster: Cluster) -> tuple[Machine, list[Machine]]:
 
 
 def _change_a_row(db: sqlite3.Connection, rng: random.Random) -> None:
-    """What is changed has a right checksum afterwards."""
+    """Change or delete a random row of the state table. A changed row gets a correct checksum."""
     rows = db.execute("SELECT position, key, value, revision FROM state ORDER BY position").fetchall()
     position, key, value, revision = rng.choice(rows)
     match rng.choice(("value", "revision", "gone")):
@@ -52,7 +52,8 @@ def _change_a_row(db: sqlite3.Connection, rng: random.Random) -> None:
 
 
 def _flip(machine: Machine, rng: random.Random) -> None:
-    """Change a row of a machine that does not run. What digest the state had is forgotten, as after a crash."""
+    """Change a row on a machine that is not running. Also delete the stored digest of the state, as if the node had
+    crashed."""
     db = machine.disk._anchor
     _change_a_row(db, rng)
     (data,) = db.execute("SELECT data FROM fact WHERE name = 'applied'").fetchone()
@@ -63,7 +64,7 @@ def _flip(machine: Machine, rng: random.Random) -> None:
 
 
 def _misapply(machine: Machine) -> None:
-    """From now on a value is stored in another way."""
+    """Make a node store values differently from now on."""
     assert machine.node is not None
     state = machine.node.machine
     apply = state.apply
@@ -76,7 +77,7 @@ def _misapply(machine: Machine) -> None:
 
 
 def _is_found(cluster: Cluster, odd: Sequence[Machine]) -> None:
-    """After one more write who differs stops, leaves a note, and is not missed."""
+    """Check that after another write, the nodes in `odd` stop and leave a note, and that the others continue."""
     well = [machine for machine in cluster.machines.values() if machine not in odd]
     write = put(well[0], 99)
     until(cluster, lambda: all(machine.node is None for machine in odd), "who differs stops", WITHIN)
@@ -103,17 +104,17 @@ def _flip_followers(cluster: Cluster, count: int) -> None:
 
 
 def a_row_of_a_follower_is_flipped(cluster: Cluster) -> None:
-    """One of several nodes comes back with a changed row."""
+    """A follower that restarts with a changed row stops."""
     _flip_followers(cluster, 1)
 
 
 def rows_of_two_are_flipped(cluster: Cluster) -> None:
-    """Two of five nodes come back with a changed row, each with another one."""
+    """Two of five nodes that restart with different changed rows stop."""
     _flip_followers(cluster, 2)
 
 
 def a_row_of_the_leader_is_flipped(cluster: Cluster) -> None:
-    """All nodes go down; the one with a changed row is the first to be elected."""
+    """A node that restarts with a changed row stops, even if it is elected first."""
     rng = random.Random(cluster.seed)
     first, others = _some_content(cluster)
     for machine in (first, *others):
@@ -132,14 +133,14 @@ def a_row_of_the_leader_is_flipped(cluster: Cluster) -> None:
 
 
 def a_leader_applies_in_another_way(cluster: Cluster) -> None:
-    """What the leader makes of a write is not what the others make of it."""
+    """A leader that applies a write differently from the others stops."""
     first, _ = _some_content(cluster)
     _misapply(first)
     _is_found(cluster, [first])
 
 
 def a_follower_applies_in_another_way(cluster: Cluster) -> None:
-    """What one follower makes of a write is not what the others make of it."""
+    """A follower that applies a write differently from the others stops."""
     _, others = _some_content(cluster)
     odd = random.Random(cluster.seed).choice(others)
     _misapply(odd)
@@ -147,8 +148,8 @@ def a_follower_applies_in_another_way(cluster: Cluster) -> None:
 
 
 def a_row_of_a_running_node_is_flipped(cluster: Cluster) -> None:
-    """A row is changed in the file of a node that runs, or is gone. Its state is right as long as it runs: it stops all
-    the same, before it is started with that file, and says so if it is."""
+    """A running node stops if a row in its file was changed or deleted, although its state in memory is still
+    correct."""
     rng = random.Random(cluster.seed)
     _some_content(cluster)
     odd = rng.choice(list(cluster.machines.values()))
@@ -165,7 +166,8 @@ def a_row_of_a_running_node_is_flipped(cluster: Cluster) -> None:
 
 
 def nobody_differs_under_load(cluster: Cluster) -> None:
-    """Followers are seldom where the leader is: digests are compared all the same, and nobody is found to differ."""
+    """Digests are also compared under load, when followers usually lag behind the leader, and no node is found to
+    differ."""
     cluster.network.delay = (0.001, 0.03)
     _some_content(cluster)
     machines = list(cluster.machines.values())
@@ -190,4 +192,4 @@ STORIES: list[tuple[Callable[[Cluster], None], int]] = [
     (a_row_of_a_running_node_is_flipped, 3),
     (nobody_differs_under_load, 3),
 ]
-"""With how many nodes each is told."""
+"""The scenarios, each with its number of nodes."""

@@ -1,4 +1,4 @@
-"""Stories told by hand about leaders whose processes end, or seem to."""
+"""Scenarios in which a leader's process ends, or seems to end (see `scenarios`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _term(machine: Machine) -> int:
 
 
 def _refusing(cluster: Cluster, machine: Machine, *others: Machine) -> list[frozenset[str]]:
-    """Have a device refuse between a machine and others."""
+    """Let a device between a machine and others refuse their connections."""
     pairs = [frozenset((machine.address, other.address)) for other in others]
     cluster.network.refuse_between(pairs)
     return pairs
@@ -34,14 +34,15 @@ def _leads_on(cluster: Cluster, first: Machine, term: int) -> None:
 
 
 def a_killed_leader_is_replaced_at_once(cluster: Cluster) -> None:
-    """The others need not wait for an election timeout when the leader's process is killed."""
+    """If the leader's process is killed, the others elect a new one without waiting for the election timeout."""
     killed = _a_leader_without_lease(cluster)
     killed.crash()
     until(cluster, lambda: leader(cluster) is not None, "another leader", cluster.options.election_timeout / 2)
 
 
 def a_leader_without_power_is_missed_in_time(cluster: Cluster) -> None:
-    """A machine that loses its power closes no connection and refuses no call: only its silence tells."""
+    """If the leader's machine loses power, the others wait for the election timeout, because its silence is the only
+    sign."""
     lost = _a_leader_without_lease(cluster)
     lost.crash(silently=True)
     patience = cluster.options.election_timeout - cluster.options.heartbeat
@@ -52,7 +53,7 @@ def a_leader_without_power_is_missed_in_time(cluster: Cluster) -> None:
 
 
 def a_leader_that_loses_its_connections_leads_on(cluster: Cluster) -> None:
-    """A leader whose connections are closed, again and again, while its process lives and listens."""
+    """A leader stays the leader if its connections are closed repeatedly while its process is alive."""
     first = _a_leader_without_lease(cluster)
     term = _term(first)
     for _ in range(20):
@@ -64,7 +65,7 @@ def a_leader_that_loses_its_connections_leads_on(cluster: Cluster) -> None:
 
 
 def who_alone_is_refused_disturbs_nobody(cluster: Cluster) -> None:
-    """To one follower it looks as if the leader's process had ended; the other one hears the leader."""
+    """A leader stays the leader if only one follower's connections to it are refused."""
     first = _a_leader_without_lease(cluster)
     term = _term(first)
     other = next(machine for machine in cluster.machines.values() if machine is not first)
@@ -77,7 +78,7 @@ def who_alone_is_refused_disturbs_nobody(cluster: Cluster) -> None:
 
 
 def a_leader_with_a_lease_seems_to_have_ended(cluster: Cluster) -> None:
-    """To both followers it looks so, and it lives, and may read under its lease."""
+    """If both followers' connections are refused, they elect a new leader only after the old one's lease has ended."""
     cluster.start()
     first = a_leader(cluster)
     _refusing(cluster, first, *(machine for machine in cluster.machines.values() if machine is not first))

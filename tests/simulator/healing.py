@@ -1,11 +1,11 @@
-"""What must become of a cluster when all faults are over: progress for every member, and equality.
+"""Checks that a cluster recovers after the last fault: every member makes progress, and all become equal.
 
-Rules kept here:
+Rules:
 
-1. Every member takes a write and serves a linearizable read, within a bounded time.
-2. All members end up with the same log, state and configuration, in memory and on disk; every learner that is to be a
-   voter is one, and the feature level is the one that all know.
-3. A removed node that can reach a member that it knows, with the disk that it knows, is told, and stops.
+1. Every member completes a write and a linearizable read within a limited time.
+2. All members end up with the same log, state and configuration, in memory and on disk. Every learner that was to
+   become a voter is one, and the feature level is the highest that all members know.
+3. A removed node hears that it was removed, and stops, if it knows a current member by its address and node id.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ from tests.simulator.disk import disk_of
 from tests.simulator.operators import Operator
 
 HEALING = 20.0
-"""Simulated seconds within which, after the last fault, every member must take a write, and all be equal."""
+"""How long it may take after the last fault until every member has completed a write and all are equal, in simulated
+seconds."""
 
 CHANGING = 20.0
-"""Simulated seconds more, when the members were changing."""
+"""Additional simulated seconds if the members have changed."""
 
 
 class _Last:
-    """The last requests: one write and one read by each member."""
+    """The last requests: a write and a read on each member."""
 
     def __init__(self, cluster: Cluster, history: History) -> None:
         self._cluster = cluster
@@ -41,12 +42,12 @@ class _Last:
         self._calls: dict[tuple[str, str], Call] = {}
 
     def ask(self) -> None:
-        """Ask where nothing was answered yet."""
+        """Send the requests that have not been sent yet, or must be sent again."""
         for machine in members(self._cluster):
             for kind in ("write", "read"):
                 call = self._calls.get((machine.address, kind))
-                # A session may have ended meanwhile: then nobody knows what became of the write, and another is due.
-                # And whoever is a member again is another process.
+                # Send it again if the outcome is unknown because the session was closed, or if the node was started
+                # again.
                 if call is None or call.given_up or call.incarnation != machine.incarnation:
                     self._calls[machine.address, kind] = self._call(machine, kind)
         self._cluster.loop.after(1.0, self.ask)
@@ -65,7 +66,7 @@ class _Last:
         return client.write("set", key, marker, cmd.Put(encode_key(key), encode(marker)))
 
     def open(self) -> list[str]:
-        """Which members wait for an answer, and for what."""
+        """Return the requests that have no answer yet."""
         here = members(self._cluster)
         asked = [(m, kind, self._calls.get((m.address, kind))) for m in here for kind in ("write", "read")]
         return [
@@ -76,7 +77,7 @@ class _Last:
 
 
 def members(cluster: Cluster) -> list[Machine]:
-    """The machines that are members, and run."""
+    """Return the machines that are members and running."""
     return [
         machine
         for machine in cluster.machines.values()
@@ -85,16 +86,16 @@ def members(cluster: Cluster) -> list[Machine]:
 
 
 def heal(cluster: Cluster, history: History, operator: Operator) -> None:
-    """Wait for progress and equality."""
+    """Wait until all members have made progress and are equal."""
     last = _Last(cluster, history)
     last.ask()
 
     def open_outcomes() -> bool:
-        """Whether the outcome of some write is still open: its caller may be gone, but not for ever unknown."""
+        """Whether the outcome of some write is still open. Even if its caller has given up, it must become known."""
         return any(m.node is not None and m.node.proposals._in_flight for m in members(cluster))
 
     def missing() -> str | None:
-        """What is not as it must be."""
+        """Return what has not recovered yet, or None."""
         if operator.busy:
             return "a change of the members is not made"
         if waiting := last.open():
@@ -131,7 +132,7 @@ def _differences(cluster: Cluster) -> str | None:
 
 
 def _untold(cluster: Cluster) -> str | None:
-    """Rule 3."""
+    """Check rule 3."""
     here, identity = members(cluster), cluster.checker.members.identity
     for machine in cluster.machines.values():
         if machine.node is None or machine in here:
@@ -153,7 +154,7 @@ def _states(cluster: Cluster) -> str:
 
 
 def compare(cluster: Cluster) -> None:
-    """All members equal, in memory and on disk, once all have what has come since they healed."""
+    """Check that all members become equal, and that each disk contains the state that its node had in memory."""
     cluster.loop.run_until(cluster.loop.now + HEALING, lambda: _differences(cluster) is None)
     digests = {m.address: state_digest(m.node.machine) for m in members(cluster) if m.node is not None}
     if len(set(digests.values())) != 1:

@@ -1,24 +1,27 @@
-"""What must hold after every step, checked as things happen (Raft, figure 3, and what design.md promises).
+"""Checks after every step what must always hold: the properties in Raft's figure 3, and the promises in design.md.
 
-Each check costs in proportion to what changed:
+The cost of each check is proportional to what has changed.
 
-- election safety: one leader a term, one vote a term and voter, and a vote is on disk before it is sent; who leads has
-  the votes of a majority of the voters in force, and of nobody else
-- log matching: an index and a term stand for one command and one predecessor, on every disk
-- leader completeness: who leads holds everything that was committed before
-- state machine safety: an index is committed with one term for ever, when it is on a majority of the voters' disks
-- membership: one change at a time, by one voter, of a committed configuration; every node goes by the last one in its
-  log; a disk that was replaced is another member; only who was removed stops for that reason
-- determinism: equal state, to the order of keys and the sessions, at equal applied index, replayed or loaded
-- what an acknowledgement says is on the sender's disk
-- terms, commit and applied index never go back, the term not even over a restart
-- every effect happens once, and was there when it was acknowledged
-- feature levels: nobody has an entry on disk that its release can't read, no entry is applied before its level was
-  raised, and none is raised before every member knew it
-- watchers are told every change once, in order, whole, or that something is lost
-- keys go in time, locks have one holder, fences hold (see `check_coordination`)
-- freshness and leases: what a node believes to know of the whole is true
-- plain reads never go back on a node, also over a restart
+- Election safety: a term has one leader, and each voter has one vote in it. A vote is on disk before it is sent. A
+  leader has the votes of a majority of its configuration. Other votes don't count.
+- Log matching: on every disk, an index and a term identify one command and one previous entry.
+- Leader completeness: a leader has every entry that was committed before its term.
+- State machine safety: an entry is committed when it is on the disks of a majority of the voters. The entry committed
+  at an index never changes.
+- Membership: members change one at a time. A voter makes the change, starting from a committed configuration. Every
+  node uses the last configuration in its log. A replaced disk counts as a new member. Only removed nodes stop because
+  they are no longer members.
+- Determinism: nodes with the same applied index have the same state, including the order of keys and the sessions,
+  whether they replayed the log or loaded the state.
+- Durability: what a node acknowledges is on its disk.
+- Monotony: term, commit index and applied index never decrease. The term doesn't decrease even after a restart.
+- Exactly once: every write is applied once, and before it is acknowledged.
+- Feature levels: no node has an entry on disk that its release can't read. No entry is applied before its level was
+  raised, and no level is raised before every member knows it.
+- Watches: a watcher gets every change once, completely and in order, or an error if changes were lost.
+- Expiry, locks and fences: see `check_coordination`.
+- Freshness and leases: a node that considers itself up to date, or holds a lease, is right.
+- Plain reads: what a node shows never goes back, even after a restart.
 """
 
 from __future__ import annotations
@@ -56,18 +59,18 @@ if TYPE_CHECKING:
 
 
 class _View:
-    """What was last seen of one incarnation of a node."""
+    """The last observed state of a node since its start."""
 
     __slots__ = ("applied", "commit", "leads", "matches", "revision", "term")
 
     def __init__(self, term: int, commit: int, applied: int, revision: int) -> None:
         self.term, self.commit, self.applied, self.revision = term, commit, applied, revision
-        self.leads = 0  # the last term it was seen leading
-        self.matches: dict[str, int] = {}  # as a leader: how far each follower was known to be
+        self.leads = 0  # the last term in which it was seen leading
+        self.matches: dict[str, int] = {}  # on a leader: the last known match index of each follower
 
 
 class Checker(Observer):
-    """Sees everything that happens in a cluster, and raises `Violation`."""
+    """Observes a whole cluster, and raises `Violation` when an invariant is broken."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -91,7 +94,7 @@ class Checker(Observer):
 
     @override
     def started(self, machine: Machine) -> None:
-        """A node has loaded what its disk holds."""
+        """Called when a node has started and loaded its disk."""
         node = machine.node
         assert node is not None
         engine = node.engine
@@ -125,7 +128,7 @@ class Checker(Observer):
         apply, append, installed = node.machine.apply, log.append, engine.on_snapshot_installed
 
         def applied(index: int, command: bytes) -> Outcome:
-            self.knows_committed(machine)  # before the log is cut short
+            self.knows_committed(machine)  # must be done before the log is compacted
             self.levels.applied(machine, index, command)
             outcome = apply(index, command)
             self.states.applied(machine, index, command, outcome)
@@ -185,8 +188,8 @@ class Checker(Observer):
 
     @override
     def knows_committed(self, machine: Machine) -> None:
-        """A node may take more as committed than before. Called within steps, too: others may hear of it at once, and
-        the step may end the node."""
+        """Check the node's commit index, which may have advanced. Also called during a step, because other nodes may
+        learn of the new index before the step ends, or the step may stop the node."""
         assert machine.node is not None
         view, commit = self._views[machine.address], machine.node.engine.state.commit_index
         if commit > view.commit:
@@ -194,7 +197,7 @@ class Checker(Observer):
             view.commit = commit
 
     def committed(self, machine: Machine, writes: list[Write]) -> None:
-        """A transaction is about to be durable on a node's disk."""
+        """Called just before a transaction is committed on a node's disk."""
         for write in writes:
             if isinstance(write, schema.Vote):
                 self.elections.vote_stored(machine, write)

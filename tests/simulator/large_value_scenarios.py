@@ -1,4 +1,4 @@
-"""Stories of large values: each is in a file once, for as long as a row of the log or of the state needs it."""
+"""Scenarios with large values: each is stored once, as long as a row of the log or of the state table refers to it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.simulator.scenarios import _around, a_leader, put, until
 
 @contextmanager
 def _running(cluster: Cluster, retain_bytes: int) -> Iterator[Machine]:
-    """A leader of nodes that store values of 300 bytes apart, and keep so many bytes of their logs."""
+    """Start nodes that store values of 300 bytes separately, and keep `retain_bytes` of their logs. Yields the
+    leader."""
     short = [
         (large_values, "LARGE_BYTES", 255), (log, "LOG_RETAIN_BYTES", retain_bytes),
         (state_table, "GATHER_ENTRIES", 2),
@@ -35,7 +36,7 @@ def _write(cluster: Cluster, machine: Machine, *keys: str, large: bool) -> None:
 
 
 def _restarted(cluster: Cluster) -> None:
-    """Each node loses its power, and reads its disk."""
+    """Crash and restart each node, so that it reads its disk."""
     for machine in cluster.machines.values():
         machine.crash()
         machine.start()
@@ -43,7 +44,7 @@ def _restarted(cluster: Cluster) -> None:
 
 
 def a_large_value_outlives_its_entry(cluster: Cluster) -> None:
-    """The log is compacted, and keys have what its entries brought."""
+    """A key keeps its large value when the log entry that stored it is deleted."""
     with _running(cluster, 1_000) as first:
         _write(cluster, first, "a", "b", large=True)
         _write(cluster, first, *"cdef" * 10, large=False)
@@ -53,7 +54,7 @@ def a_large_value_outlives_its_entry(cluster: Cluster) -> None:
 
 
 def a_large_value_outlives_its_key(cluster: Cluster) -> None:
-    """Keys are written again, and the log has what they had before."""
+    """The log keeps a large value when its key is overwritten."""
     with _running(cluster, 1 << 20) as first:
         _write(cluster, first, *"abab" * 3, large=True)
         _write(cluster, first, *"cdef" * 3, large=False)
@@ -61,7 +62,7 @@ def a_large_value_outlives_its_key(cluster: Cluster) -> None:
 
 
 def a_large_value_is_cut_off(cluster: Cluster) -> None:
-    """A leader that was cut off has large values in entries that another leader's take the place of."""
+    """A leader that was cut off replaces its entries, and their large values, by those of the next leader."""
     with _running(cluster, 1 << 20) as first:
         _write(cluster, first, "a", large=True)
         cluster.network.block(_around(cluster, first.address))
@@ -80,7 +81,7 @@ def a_large_value_is_cut_off(cluster: Cluster) -> None:
 
 
 def a_node_dies_beside_a_large_value(cluster: Cluster) -> None:
-    """A follower's process ends where a transaction begins, one after the other."""
+    """A follower keeps its large values if it crashes at the beginning of a transaction."""
     with _running(cluster, 1_000) as first:
         for skip in range(4):
             victim = next(m for m in cluster.machines.values() if m is not first)

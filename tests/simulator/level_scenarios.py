@@ -1,4 +1,4 @@
-"""Stories told by hand about nodes of several releases."""
+"""Scenarios with nodes of different releases (see `scenarios`)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tests.simulator.scenarios import a_leader, until
 
 
 def _about_to_rise(cluster: Cluster) -> tuple[Machine, Machine, Machine]:
-    """A leader and a follower that know the present level, and one that does not yet."""
+    """Start a cluster. Returns a leader and a follower that know the current level, and a node that doesn't know it
+    yet."""
     third = next(iter(cluster.machines.values()))
     third.release = OLDEST
     cluster.start()
@@ -37,7 +38,7 @@ def _install(machine: Machine, *, older: bool = False) -> None:
 
 
 def _no_entries_to(cluster: Cluster, *deaf: Machine) -> None:
-    """Nothing that raises the level reaches these."""
+    """Drop all log entries for these machines."""
     addresses = {machine.address for machine in deaf}
 
     def arrives(sender: str, receiver: str, message: Message) -> bool:
@@ -51,8 +52,11 @@ def _raised(cluster: Cluster) -> bool:
 
 
 def an_older_release_is_put_back_too_late(cluster: Cluster) -> None:
-    """A node answers that it knows the level, goes down before it hears that it was raised, and comes back with the
-    older release: it is given nothing that it can't read, and takes part again when it is upgraded."""
+    """A node that goes back to the older release after the level was raised gets nothing that it can't read.
+
+    It had reported that it knows the level, and stopped before it heard that the level was raised. When it is upgraded,
+    it takes part again.
+    """
     first, second, third = _about_to_rise(cluster)
     assert first.node is not None and second.node is not None
     _no_entries_to(cluster, third)
@@ -66,8 +70,10 @@ def an_older_release_is_put_back_too_late(cluster: Cluster) -> None:
 
 
 def the_next_leader_has_an_older_follower(cluster: Cluster) -> None:
-    """The entry that raises the level reaches a follower that is connected to a node with an older release, and that
-    follower is to lead then: it parts from that node before it could send it the entry."""
+    """A follower disconnects from a node with an older release when it gets the entry that raises the level.
+
+    So when the follower becomes the leader, it doesn't send that node the entry.
+    """
     first, second, third = _about_to_rise(cluster)
     assert first.node is not None and second.node is not None
     _no_entries_to(cluster, second, third)
@@ -87,7 +93,7 @@ def the_next_leader_has_an_older_follower(cluster: Cluster) -> None:
 
 
 def the_level_rises_when_everybody_knows_it(cluster: Cluster) -> None:
-    """As long as one member has an older release the level stays, and then it rises by itself."""
+    """The level rises by itself when the last member is upgraded, and not before."""
     _, _, third = _about_to_rise(cluster)
     cluster.loop.run_until(cluster.loop.now + 5)
     _install(third)
@@ -95,7 +101,7 @@ def the_level_rises_when_everybody_knows_it(cluster: Cluster) -> None:
 
 
 def a_learner_that_has_not_answered(cluster: Cluster) -> None:
-    """All voters know the level, and a learner has not said what it runs: the level stays."""
+    """The level does not rise before a learner has reported its release, even if all voters know the level."""
     first, _, third = _about_to_rise(cluster)
     assert first.node is not None
     engine = first.node.engine

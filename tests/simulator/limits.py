@@ -1,4 +1,4 @@
-"""Module constants of the product, drawn by the seed: small, so that rare paths become common ones."""
+"""Sets constants of the package to values drawn by the seed. Small values make rare code paths common."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
 
 
 def draw(rng: random.Random, nodes: int) -> list[tuple[ModuleType, str, Any]]:
-    """The limits of one run, each drawn for itself: one more here changes nothing else in the run."""
+    """Draw the constants of a run. Each has its own random generator, so a new entry in `CHOICES` doesn't change the
+    others."""
     seed = rng.getrandbits(64)
     most = (outcomes, "MAX_SESSIONS", (nodes + 1, nodes + 4, 1024))
     return [(module, name, random.Random(f"{seed} {name}").choice(values)) for module, name, values in [*CHOICES, most]]
@@ -46,7 +47,7 @@ def draw(rng: random.Random, nodes: int) -> list[tuple[ModuleType, str, Any]]:
 
 @contextmanager
 def in_force(limits: list[tuple[ModuleType, str, Any]]) -> Iterator[None]:
-    """Set module constants, and set them back."""
+    """Set module constants, and restore them at the end."""
     before = [(module, name, getattr(module, name)) for module, name, _ in limits]
     try:
         for module, name, value in limits:

@@ -1,4 +1,4 @@
-"""Stories of members that come and go, told by hand (see `scenarios`)."""
+"""Scenarios in which members join and leave (see `scenarios`)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Said = list[tuple[Verdict, str]]
 
 
 def change(machine: Machine, wanted: AddMember | RemoveMember) -> Said:
-    """Ask a node for a change; the list gets its answer."""
+    """Request a change from a node. The answer is appended to the returned list."""
     said: Said = []
     assert machine.node is not None
     engine = machine.node.engine
@@ -35,7 +35,7 @@ def change(machine: Machine, wanted: AddMember | RemoveMember) -> Said:
 
 
 def made(cluster: Cluster, wanted: AddMember | RemoveMember) -> None:
-    """Have a change made, by whoever leads."""
+    """Request a change from the current leader, until it is made."""
     for _ in range(50):
         said = change(a_leader(cluster), wanted)
         until(cluster, partial(bool, said), f"{wanted} is answered")
@@ -46,8 +46,11 @@ def made(cluster: Cluster, wanted: AddMember | RemoveMember) -> None:
 
 
 def a_voter_that_is_let_go_is_needed(cluster: Cluster) -> None:
-    """Of four, one is to be removed; only it and the leader have that in their logs when the leader crashes. The other
-    two can't be elected by it, whose log is longer, and are no majority of the four: it must stand itself."""
+    """A voter that is being removed becomes a candidate if the others need its log.
+
+    Of four voters, only the leader and the one that leaves have the removal in their logs when the leader crashes. The
+    other two don't get the vote of the one that leaves, because its log is longer. Without it they are no majority.
+    """
     cluster.start()
     first = a_leader(cluster)
     goes, *stay = (machine for machine in cluster.machines.values() if machine is not first)
@@ -73,8 +76,12 @@ def a_voter_that_is_let_go_is_needed(cluster: Cluster) -> None:
 
 
 def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
-    """Of five, one is to be removed; the leader crashes when only one more has that in its log, and the one that was to
-    go is elected by the others: those two must follow it, though they go by members it does not belong to."""
+    """A member that is being removed is elected, and undoes its removal on a node whose configuration no longer
+    contains it.
+
+    Of five voters, only the leader and one more have the removal in their logs when the leader crashes. The others
+    elect the one that was to leave.
+    """
     cluster.start()
     first = a_leader(cluster)
     goes, knows, *rest = (machine for machine in cluster.machines.values() if machine is not first)
@@ -107,7 +114,8 @@ def who_is_let_go_takes_it_back(cluster: Cluster) -> None:
 
 
 def all_it_knew_are_gone(cluster: Cluster) -> None:
-    """A member is away while all that it knows are replaced, by others elsewhere: they tell it when it is back."""
+    """A member was away while all others were replaced. When it comes back, the new members tell it the current
+    configuration."""
     operator = Operator(cluster, random.Random(0))
     cluster.start()
     a_leader(cluster)
@@ -137,8 +145,10 @@ def all_it_knew_are_gone(cluster: Cluster) -> None:
 
 
 def a_new_leader_knows_nobody_yet(cluster: Cluster) -> None:
-    """Of three, one falls silent, and another hands over: the new leader must not remove it before it knows of the
-    third, or the two that are left would be no majority."""
+    """A new leader removes no voter before it knows that the remaining ones are a majority.
+
+    Of three voters, one is silent, and another one has just handed over its leadership.
+    """
     cluster.start()
     first = a_leader(cluster)
     silent, second = (machine for machine in cluster.machines.values() if machine is not first)
@@ -157,7 +167,7 @@ def a_new_leader_knows_nobody_yet(cluster: Cluster) -> None:
 
 
 def a_read_while_the_cluster_shrinks(cluster: Cluster) -> None:
-    """A read waits for a round of two voters, of which one is removed before it answers: the other is enough then."""
+    """A read that waits for a voter's answer is served when that voter is removed."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -165,7 +175,7 @@ def a_read_while_the_cluster_shrinks(cluster: Cluster) -> None:
     made(cluster, RemoveMember(third.address))
     put(first, 1)
     cluster.loop.run_until(cluster.loop.now + 0.5)
-    first.node.engine.read_index.end_lease()  # no lease, which needs no round
+    first.node.engine.read_index.end_lease()  # with a lease, the read would not need a round
     cluster.network.filter = lambda sender, receiver, message: not isinstance(message, ConfirmLeader)
     answered: list[bool] = []
     first.node.reads.submit(Read(lambda: answered.append(True)))
@@ -175,15 +185,15 @@ def a_read_while_the_cluster_shrinks(cluster: Cluster) -> None:
 
 
 def a_backup_beside_a_change(cluster: Cluster) -> None:
-    """A follower that has just applied a change of the members makes a backup, for which it brings its state table up
-    to date, and crashes behind the first transaction of that: it comes back with the members that it had applied."""
+    """A follower applies a membership change, starts a backup, and crashes during it. After a restart, it still knows
+    the change."""
     cluster.start()
     first = a_leader(cluster)
     stays, goes = (machine for machine in cluster.machines.values() if machine is not first)
     put(first, 1)
     cluster.loop.run_until(cluster.loop.now + 0.1)
     back_up(stays, crashes=True)
-    # It is to know of the change by what it applies alone.
+    # It must learn of the change only by applying its log.
     cluster.network.filter = lambda sender, receiver, message: (
         receiver != stays.address or not isinstance(message, MembersAre)
     )
@@ -191,14 +201,14 @@ def a_backup_beside_a_change(cluster: Cluster) -> None:
     until(cluster, lambda: stays.node is None, "it crashes")
     stays.before_step = nothing
     stays.start()
-    assert stays.node is not None  # nobody has told it anything yet
+    assert stays.node is not None  # it has not heard from any other node yet
     if goes.address in stays.node.engine.state.members.all:
         raise Violation("configuration", f"{stays.address} has forgotten that {goes.address} was removed")
 
 
 def a_change_is_cut_off(cluster: Cluster) -> None:
-    """A leader has a change of the members in its log that nobody else gets. Its next leader has it cut off: from then
-    on it goes by the members that were before."""
+    """A leader goes back to the previous configuration when the next leader replaces the entry of an uncommitted
+    change."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -215,8 +225,10 @@ def a_change_is_cut_off(cluster: Cluster) -> None:
 
 
 def a_new_disk_forgets_a_write(cluster: Cluster) -> None:
-    """A write is on two disks of three when one of them is replaced by an empty one. While the other is down, that one
-    and the third, which lacks the write, are no majority."""
+    """A committed write survives when one of the two disks that contain it is replaced by an empty one.
+
+    While the other one is down, the new disk and the third node, which lacks the write, must not elect a leader.
+    """
     cluster.start()
     first = a_leader(cluster)
     replaced, lacks = (machine for machine in cluster.machines.values() if machine is not first)

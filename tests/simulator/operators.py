@@ -1,14 +1,14 @@
-"""The operator of a cluster, who lets machines in and sends members away, as people do with the product's calls.
+"""Adds, removes and replaces members, as an operator does with the package's API.
 
-Rules kept here:
+Rules:
 
-1. A change is asked of some member that runs, as `replidict.node.admin` does it: again, until it is made, is
-   impossible, or is given up. Nothing is forced: that may lose the majority, by design.
-2. A machine that joins gets its disk once it is let in. Interrupted before, it asks again under the same identity, or
-   is removed instead.
-3. A disk that is lost is no safety matter, as long as nobody takes the new one for the old one. So one is lost only
-   while all others know its identity, and one at a time, or the majority would be gone.
-4. What was begun is brought to an end, also after the last fault.
+1. A change is requested from a random running member, as in `replidict.node.admin`, and repeated until it is made,
+   impossible or given up. No removal is forced, because that may lose the majority by design.
+2. A machine that joins gets its disk once it has been admitted. If it is interrupted before that, it asks again with
+   the same node id, or is removed.
+3. Losing a disk is safe as long as no member mistakes the new disk for the old one. So a disk is lost only while all
+   other members know its node id. Only one is lost at a time, because otherwise the majority could be gone.
+4. Every change that was begun is finished, even after the last fault.
 """
 
 from __future__ import annotations
@@ -21,34 +21,33 @@ from replidict.protocol.peer_messages import AddMember, Change, RemoveMember, Ve
 from replidict.raft.state import MemberSet
 from replidict.storage import schema
 from replidict.storage.directory import Beginning
-from replidict.testing.simulator.machine import Machine
-from replidict.testing.simulator.simulate import CLUSTER_ID
+from replidict.testing.simulator.machine import CLUSTER_ID, Machine
 from tests.simulator.checked_cluster import Cluster
 
 MOST = 7
-"""Members at a time."""
+"""The maximum number of members."""
 
 HEARD_LATE = 5.0
-"""Seconds for which a question may still be on its way to the leader."""
+"""How long a request may take to reach the leader, in seconds."""
 
 PAUSE = 0.1
-"""Seconds between two questions."""
+"""Seconds between two requests."""
 
 Said = Verdict | None
 Task = Generator[float, None, None]
-"""Something that takes time: yields for how many seconds it waits."""
+"""A generator that yields how many seconds to wait before it continues."""
 
 
 class Operator:
-    """Begins what it is told to, and goes on with it by itself."""
+    """Starts membership changes, and completes them in the background."""
 
     def __init__(self, cluster: Cluster, rng: random.Random) -> None:
         self._cluster = cluster
         self._rng = rng
         self._members = cluster.checker.members
-        self._busy: set[str] = set()  # addresses that something is done about
-        self._lost: str | None = None  # whose disk is lost and not replaced yet
-        self._removal_asked = float("-inf")  # when a removal was last asked for
+        self._busy: set[str] = set()  # addresses with a change in progress
+        self._lost: str | None = None  # the member whose disk is lost and not yet replaced
+        self._removal_asked = float("-inf")  # time of the last request for a removal
         self.stranded = 0
         self._last = len(cluster.machines)
         self.kinds: dict[str, Callable[[], bool]] = {
@@ -66,7 +65,7 @@ class Operator:
 
     @property
     def busy(self) -> bool:
-        """Whether something is not done yet."""
+        """Whether a change is in progress."""
         return bool(self._busy)
 
     def _begin(self, address: str, task: Task) -> bool:
@@ -89,9 +88,8 @@ class Operator:
         self._cluster.trace.note("operator", what, detail)
 
     def tidy(self) -> None:
-        """Remove whoever was let in and never came, or heard that it was removed and was then let in again: a question
-        that was given up may have been heard much later. And let those join anew whom nobody can reach: see
-        `_is_stranded`."""
+        """Remove members that were admitted but never started, and those that were removed and then admitted again by a
+        request that arrived late. Let stranded members join again (see `_is_stranded`)."""
         for address in self._free(self._members.latest.all):
             machine = self._cluster.machines.get(address)
             if machine is None or not self._members.is_member(machine) or (machine.removed and machine.node is None):
@@ -101,7 +99,8 @@ class Operator:
                 self._begin(address, self._replace(address))
 
     def _is_stranded(self, machine: Machine) -> bool:
-        """Whether every other member has come under an address that this one knows as another's, while it was away."""
+        """Whether this member was away while every other member was replaced by a new one at an address that it
+        knows."""
         if machine.node is None:
             return False
         latest, known = self._members.latest, machine.node.engine.state.members
@@ -111,7 +110,7 @@ class Operator:
             for address in others
         )
 
-    # -- what can be begun --------------------------------------------------------------------------------------------
+    # -- kinds of changes ---------------------------------------------------------------------------------------------
 
     def _add(self, voter: bool, *, interrupted: bool = False) -> bool:
         if len(self._members.latest.all | self._busy) >= MOST:
@@ -144,7 +143,7 @@ class Operator:
         return self._begin(address, self._once(RemoveMember(address)))
 
     def _may_shrink(self, latest: MemberSet) -> bool:
-        """Whether to remove one more: down to one voter, seldom, but not while a disk is lost."""
+        """Whether another member may be removed. Usually two voters must remain, or three while a disk is lost."""
         return len(latest.voters) > (3 if self._lost is not None else self._rng.choice((1, 2, 2, 2)))
 
     def _rejoin(self) -> bool:
@@ -163,14 +162,15 @@ class Operator:
         machine = self._cluster.machines[address]
         machine.crash(silently=self._rng.random() < 0.5)
         if latest.node_ids.get(address) is None:
-            # A founder comes again with an empty directory, and believes to found the cluster.
+            # A founder restarts with an empty directory, and tries to found the cluster again.
             machine.replace_disk(self._cluster.founding(list(self._cluster.founders)))
         else:
-            machine.diskless = True  # it asks to be let in, and is told to be removed first
+            machine.diskless = True  # it can't join again before it has been removed
         return self._begin(address, self._replace(address))
 
     def _is_known(self, latest: MemberSet, address: str) -> bool:
-        """Whether every other member knows who is at an address, and all would be a majority without it."""
+        """Whether every other member knows the node id at an address, and the cluster would have a majority without
+        it."""
         if address not in self._cluster.machines or len(latest.voters) <= 2:
             return False
         node_id = self._members.identity(latest, address)
@@ -239,7 +239,7 @@ class Operator:
                     return
 
     def _let_in(self, address: str, voter: bool, node_id: str) -> Generator[float, None, Beginning | None]:
-        """As `replidict.node.admin.admit`; None: it is not possible."""
+        """Admit a node, as `replidict.node.admin.admit` does. Returns None if that is impossible."""
         change = AddMember(address, voter, node_id)
         while True:
             said = yield from self._change(change, self._rng.uniform(1.0, 20.0))
@@ -250,7 +250,7 @@ class Operator:
             yield PAUSE
 
     def _as_members_say(self, address: str, node_id: str) -> schema.Members | None:
-        """The last committed configuration that some member knows, if it has this node."""
+        """Return the last committed configuration that some member knows, if it contains this node."""
         machine = self._somebody(address)
         if machine is None or machine.node is None:
             return None
@@ -268,7 +268,7 @@ class Operator:
         return self._rng.choice(able) if able else None
 
     def _change(self, change: Change, seconds: float) -> Generator[float, None, Said]:
-        """As `replidict.node.admin.change`; what was said last."""
+        """Request a change, as `replidict.node.admin.change` does. Returns the last answer."""
         loop, lost, verdict = self._cluster.loop, False, None
         self._note("wants", change)
         deadline = loop.now + seconds

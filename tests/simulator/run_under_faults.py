@@ -1,4 +1,4 @@
-"""One seed from beginning to end: a cluster, its workload and its faults; then healing, and the last checks."""
+"""Runs one seed: a cluster with clients and faults, then the recovery from all faults, and the final checks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.simulator.watchers import Watchers
 
 @dataclass
 class Result:
-    """What came of one seed."""
+    """The result of one seed."""
 
     seed: int
     nodes: int
@@ -56,7 +56,7 @@ def _directory() -> Iterator[Path]:
 
 @contextmanager
 def new_cluster(seed: int, nodes: int, options: Options, *, keep_trace: int | None = 400) -> Iterator[Cluster]:
-    """A cluster that is not started yet; everything is freed afterwards."""
+    """Create a cluster without starting it. It is destroyed afterwards."""
     with _directory() as directory, _quiet():
         addresses = [f"n{number}:7000" for number in range(1, nodes + 1)]
         cluster = Cluster(seed, addresses, options, directory, keep_trace=keep_trace)
@@ -82,7 +82,7 @@ def _draw_options(rng: random.Random, seed: int) -> Options:
 
 
 KEYS: list[tuple[Hashable, ...]] = [("a", "b", "c"), ("a", "b", "c", "d", "e", "f"), ("a", 1, True, 1.0, "b")]
-"""In the last ones three keys are one, for a dict."""
+"""In the last tuple, three keys are equal, so they are one key of the dict."""
 
 
 def _draw_workload(rng: random.Random, nodes: int) -> Workload:
@@ -111,8 +111,8 @@ def simulate(
     keep_trace: int | None = 400,
     without: str | None = None,
 ) -> Result:
-    """Run one seed, `changing` the members or not. A violation is returned, not raised; so is everything that went
-    wrong unexpectedly."""
+    """Run one seed. `changing` says whether the members change. Violations and unexpected errors are returned in the
+    result, not raised."""
     began = time.process_time()
     rng = random.Random(f"seed {seed}")
     drawn = rng.random() < 0.5
@@ -182,7 +182,7 @@ def _run(
         clients.extend(Client(name, machine, workload, history, rng) for name, rng in zip(names, rngs, strict=True))
 
     coordinators: list[Coordinator] = []
-    if not workload.spanning:  # whose operations would meet the keys of these
+    if not workload.spanning:  # operations on the whole dict would include the coordinators' keys
 
         def coordinate(machine: Machine) -> None:
             coordinators.append(Coordinator(machine, cluster.checker.coordination))
@@ -216,7 +216,7 @@ def _run(
 
 
 def _judge(cluster: Cluster, history: History) -> None:
-    """What clients were told is true."""
+    """Check what the clients were told."""
     effects = cluster.checker.states.effects
     told = cluster.checker.watches.markers()
     for marker, effect in effects.items():

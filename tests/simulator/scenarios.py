@@ -1,7 +1,7 @@
-"""Stories told by hand: for what a random run meets too seldom, or does not count as wrong.
+"""Scenarios written by hand, for situations that random runs rarely reach or don't treat as errors.
 
-Each is a function of a cluster that is not started yet; it raises `Violation` if the story ends badly. Who leads is not
-prescribed, so a story first looks who does.
+Each scenario is a function that gets a cluster which is not started yet, and raises `Violation` if something goes
+wrong. Any node may be elected, so a scenario first finds out which one leads.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Scenario = Callable[[Cluster], None]
 
 
 def until(cluster: Cluster, condition: Callable[[], bool], what: str, seconds: float = 10.0) -> None:
-    """Let time pass until something is so."""
+    """Let time pass until the condition is true. Raises `Violation` if that takes longer than `seconds`."""
     if not condition():
         cluster.loop.run_until(cluster.loop.now + seconds, condition)
     if not condition():
@@ -35,7 +35,7 @@ def until(cluster: Cluster, condition: Callable[[], bool], what: str, seconds: f
 
 
 def leader(cluster: Cluster) -> Machine | None:
-    """The leader of the highest term, if there is one that runs."""
+    """Return the leader of the highest term that is running and not paused, or None."""
     found = [
         m for m in cluster.machines.values() if m.node is not None and m.node.engine.state.is_leader and not m.paused
     ]
@@ -43,7 +43,7 @@ def leader(cluster: Cluster) -> Machine | None:
 
 
 def a_leader(cluster: Cluster) -> Machine:
-    """Wait for a leader that has committed an entry of its term everywhere."""
+    """Wait for a leader that has committed an entry of its term, and whose log is committed on all running nodes."""
 
     def settled() -> bool:
         machine = leader(cluster)
@@ -74,7 +74,7 @@ def _around(cluster: Cluster, address: str) -> list[tuple[str, str]]:
 
 
 def no_entry_is_deleted_or_sent_again(cluster: Cluster) -> None:
-    """Without faults no follower deletes an entry, and the leader sends none twice."""
+    """Without faults, no follower deletes an entry, and the leader sends no entry twice."""
     cluster.network.delay = (0.001, 0.03)
     cluster.start()
     a_leader(cluster)
@@ -90,7 +90,7 @@ def no_entry_is_deleted_or_sent_again(cluster: Cluster) -> None:
 
 
 def a_node_that_returns_disturbs_nobody(cluster: Cluster) -> None:
-    """A follower that was cut off for long comes back, and the leader stays the leader of the same term."""
+    """A follower that was cut off for a long time comes back, and doesn't depose the leader."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -106,7 +106,7 @@ def a_node_that_returns_disturbs_nobody(cluster: Cluster) -> None:
 
 
 def a_leader_without_a_majority_steps_down(cluster: Cluster) -> None:
-    """A leader that hears nobody any more knows within an election timeout that it leads no longer."""
+    """A leader that is cut off from all others steps down after an election timeout."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -117,7 +117,8 @@ def a_leader_without_a_majority_steps_down(cluster: Cluster) -> None:
 
 
 def _cut_off_from_its_leader(cluster: Cluster) -> tuple[Machine, Machine, Machine]:
-    """Of three nodes, a leader with a lease, one that hears nothing of it any more, and one that does."""
+    """Start three nodes, and cut one follower off from the leader's messages. Returns the leader, this follower and the
+    other one."""
     cluster.start()
     first = a_leader(cluster)
     deaf, voter = (machine for machine in cluster.machines.values() if machine is not first)
@@ -131,14 +132,15 @@ def _still_leads(first: Machine, deaf: Machine) -> None:
 
 
 def a_voter_is_true_to_its_leader(cluster: Cluster) -> None:
-    """Who hears the leader gives its vote to nobody else, so that the leader may read under its lease."""
+    """A follower that hears from the leader votes for nobody else, so the leader can serve reads under its lease."""
     first, deaf, _ = _cut_off_from_its_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 5)
     _still_leads(first, deaf)
 
 
 def a_voter_is_true_after_a_restart(cluster: Cluster) -> None:
-    """A voter that restarts just before it is asked for its vote may have promised its silence before."""
+    """A voter that has just restarted refuses to vote, because the leader's lease may rely on what it acknowledged
+    before."""
     first, deaf, voter = _cut_off_from_its_leader(cluster)
     for _ in range(5):
         assert deaf.node is not None
@@ -151,7 +153,8 @@ def a_voter_is_true_after_a_restart(cluster: Cluster) -> None:
 
 
 def a_lease_ends_with_a_transfer(cluster: Cluster) -> None:
-    """The election that a leader asked for need not wait for its lease, so it has none any more."""
+    """A leader that transfers its leadership gives up its lease, because the election doesn't wait for the lease to
+    end."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -163,7 +166,8 @@ def a_lease_ends_with_a_transfer(cluster: Cluster) -> None:
 
 
 def a_lease_ends_before_the_next_leader(cluster: Cluster) -> None:
-    """A leader's process stands still, and may go on at any moment. Its lease is over when another one is elected."""
+    """A leader's process is paused, and could continue at any time. Its lease has ended when the next leader is
+    elected."""
     cluster.start()
     first = a_leader(cluster)
     cluster.loop.run_until(cluster.loop.now + 0.5)
@@ -172,14 +176,15 @@ def a_lease_ends_before_the_next_leader(cluster: Cluster) -> None:
 
 
 def a_deposed_leader_serves_no_read(cluster: Cluster) -> None:
-    """A leader that has handed over and does not know it yet is asked for a linearizable read."""
+    """A leader that was replaced, and doesn't know it yet, serves no linearizable read."""
     cluster.start()
     first = a_leader(cluster)
     _read_by_way_of_a_deposed_leader(cluster, first, first)
 
 
 def a_deposed_leader_helps_no_follower_to_read(cluster: Cluster) -> None:
-    """It is asked by one that does not know it, either: of five, the two are no majority."""
+    """A replaced leader answers no follower's read, even if the follower doesn't know the new leader either. The two
+    are no majority of five."""
     cluster.start()
     first = a_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
@@ -213,8 +218,11 @@ def _read_by_way_of_a_deposed_leader(cluster: Cluster, first: Machine, reader: M
 
 
 def a_new_leader_serves_no_read_yet(cluster: Cluster) -> None:
-    """A write is acknowledged, and its leader is gone before anybody hears that. The next leader, which can't commit
-    anything yet, is asked for a linearizable read."""
+    """A new leader serves no linearizable read before it has committed an entry of its own term.
+
+    The previous leader was lost right after it had acknowledged a write, before any follower knew that the write was
+    committed.
+    """
     cluster.start()
     first = a_leader(cluster)
     others = [machine for machine in cluster.machines.values() if machine is not first]
@@ -245,7 +253,7 @@ def a_new_leader_serves_no_read_yet(cluster: Cluster) -> None:
 
 
 def an_answer_meets_a_full_queue(cluster: Cluster) -> None:
-    """The leader can't send the answer to a follower's read at once: the connection's queue is full, and stays open."""
+    """A follower's read is answered although the connection's queue is full at first."""
     cluster.start()
     first = a_leader(cluster)
     follower = next(machine for machine in cluster.machines.values() if machine is not first)
@@ -266,7 +274,7 @@ def an_answer_meets_a_full_queue(cluster: Cluster) -> None:
 
 
 def a_snapshot_of_what_is_known(cluster: Cluster) -> None:
-    """A follower gets a snapshot that ends within its log, of entries that it has not applied yet."""
+    """A follower gets a snapshot that ends within its log, after its last applied entry. It keeps the later entries."""
     constants = [(state_table, "GATHER_ENTRIES", 1), (state_table, "GATHER_ROWS", 1), (engine, "APPLY_AT_ONCE", 1)]
     with limits.in_force([*constants, (proposals, "WINDOW", 10)]):
         cluster.start()
@@ -296,7 +304,7 @@ def a_snapshot_of_what_is_known(cluster: Cluster) -> None:
 
 
 def a_snapshot_of_long_ago(cluster: Cluster) -> None:
-    """A follower gets a snapshot that was a long time on its way: it has applied more by now."""
+    """A follower gets a snapshot that is older than its state, and doesn't go back."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -312,7 +320,7 @@ def a_snapshot_of_long_ago(cluster: Cluster) -> None:
 
 
 def _hand_over(cluster: Cluster, made: snapshot.Snapshot, leader: Machine, follower: Machine) -> None:
-    """Have a follower get a snapshot, whole, and wait until it is done with it."""
+    """Give a follower a whole snapshot, and wait until it has installed or rejected it."""
     assert follower.node is not None
     engine = follower.node.engine
     data = made.path.read_bytes()
@@ -323,7 +331,7 @@ def _hand_over(cluster: Cluster, made: snapshot.Snapshot, leader: Machine, follo
 
 
 def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
-    """A follower's queue is full when it is found to need a snapshot; no connection is lost."""
+    """A snapshot is sent although the connection's queue is full at first. The connection is not lost meanwhile."""
     short = [
         (state_table, "GATHER_ENTRIES", 2),
         (replication, "WINDOW_BYTES", 60_000),
@@ -356,7 +364,7 @@ def a_snapshot_that_does_not_fit_at_first(cluster: Cluster) -> None:
 
 
 def a_batch_that_overtakes(cluster: Cluster) -> None:
-    """The second batch of a session comes into the log before the first one, whose way was longer."""
+    """The second batch of a session reaches the log before the first one, and is not applied."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
@@ -374,7 +382,7 @@ def a_batch_that_overtakes(cluster: Cluster) -> None:
 
 
 def a_voter_counts_once(cluster: Cluster) -> None:
-    """The same vote, heard twice, is one vote."""
+    """A vote that arrives several times counts once."""
     cluster.network.filter = lambda sender, receiver, message: not isinstance(message, VoteReply)
     cluster.start()
     machine = next(iter(cluster.machines.values()))
@@ -390,12 +398,12 @@ def a_voter_counts_once(cluster: Cluster) -> None:
 
 
 def a_leader_counts_what_it_has_stored(cluster: Cluster) -> None:
-    """One follower and the leader are a majority of three, but not before the leader has written the entry, too."""
+    """The leader counts itself towards a majority only once the entry is on its own disk."""
     cluster.start()
     first = a_leader(cluster)
     assert first.node is not None
     raft = first.node.engine
-    raft.replicated_log.append(cmd.NO_OP)  # in memory, as when its disk is slower than a follower's
+    raft.replicated_log.append(cmd.NO_OP)  # only in memory, as if its disk were slower than a follower's
     index = raft.log.last_index
     next(iter(raft.peers.values())).match_index = index
     raft.replication.advance_commit_index()
@@ -404,7 +412,8 @@ def a_leader_counts_what_it_has_stored(cluster: Cluster) -> None:
 
 
 def figure_8(cluster: Cluster) -> None:
-    """An entry of an earlier term on a majority is not committed: another leader may still replace it."""
+    """An entry of an earlier term is not committed when a majority has it, because another leader may still replace
+    it."""
     with limits.in_force([(replication, "MESSAGE_BYTES", 1)]):
         _figure_8(cluster)
 
@@ -417,7 +426,7 @@ def _figure_8(cluster: Cluster) -> None:
     def only_old_entries(sender: str, receiver: str, message: Message) -> bool:
         return not isinstance(message, AppendEntries) or all(entry.term < message.term for entry in message.entries)
 
-    network.filter = only_old_entries  # (a) a leader writes an entry, and nobody else gets it
+    network.filter = only_old_entries  # (a) a leader writes an entry that nobody else gets
     put(first, 1)
     cluster.loop.run_until(cluster.loop.now + 0.05)
     first.crash()
@@ -427,7 +436,7 @@ def _figure_8(cluster: Cluster) -> None:
     cluster.loop.run_until(cluster.loop.now + 0.05)
     second.crash()
     third = next(m for m in cluster.machines.values() if m is not first and m is not second)
-    first.start()  # (c) the first leads again, and brings its old entry to a majority
+    first.start()  # (c) the first leads again, and sends its old entry to a majority
     until(cluster, lambda: leader(cluster) is first, "(c) the first leads again")
     until(
         cluster,
@@ -436,7 +445,7 @@ def _figure_8(cluster: Cluster) -> None:
     )
     cluster.loop.run_until(cluster.loop.now + 0.5)
     first.crash()
-    second.start()  # (d) the second has a later entry in its place
+    second.start()  # (d) the second has a later entry at the same index
     until(cluster, lambda: leader(cluster) is second, "(d) the second leads again")
     network.filter = None
     first.start()
@@ -444,7 +453,8 @@ def _figure_8(cluster: Cluster) -> None:
 
 
 def a_late_acknowledgement(cluster: Cluster) -> None:
-    """An acknowledgement is under way while its receiver is deposed, changes its log and is elected again."""
+    """An acknowledgement arrives after its receiver was deposed, replaced the entry and was elected again. It doesn't
+    count."""
     network = cluster.network
     cluster.start()
     first = a_leader(cluster)
@@ -490,7 +500,7 @@ def a_late_acknowledgement(cluster: Cluster) -> None:
 
 
 class _OfOneMachine:
-    """A codec that can't read on this machine what the others can."""
+    """A codec that can't decode values on this machine."""
 
     def encode(self, value: object, /) -> bytes:
         return encode(value)
@@ -500,15 +510,15 @@ class _OfOneMachine:
 
 
 def a_node_of_other_settings(cluster: Cluster) -> None:
-    """What one node alone can't apply, the others apply: it stops before it answers anything else than they do, and has
-    what they have when it is back with its settings mended."""
+    """If only one node can't apply an entry, it stops without giving a different answer. It catches up when it is
+    started again with the right settings."""
     cluster.start()
     first = a_leader(cluster)
     odd = next(machine for machine in cluster.machines.values() if machine is not first)
     assert first.node is not None and odd.node is not None
     odd.differs = True
     odd.node.machine._codec = _OfOneMachine()
-    key, longer = encode_key("key"), b"\xd9\x01a"  # the same text, in other bytes
+    key, longer = encode_key("key"), b"\xd9\x01a"  # the same text, encoded differently
     writes = [
         Write(cmd.Put(key, encode("a")), 100, lambda: None),
         Write(cmd.CompareAndSet(key, longer, encode("b")), 100, lambda: None),

@@ -1,13 +1,13 @@
-"""Machines that run older releases, and are upgraded one by one, at random moments.
+"""Machines that start with an older release and are upgraded one by one, at random times.
 
-Rules kept here:
+Rules:
 
-1. An older release is a node that knows no higher level. What else it would do otherwise it is never brought to do:
-   `check_levels` sees to it that it is given nothing that it can't read.
-2. A release is replaced while the process is down, after a crash or in order. An older one may be put back as long as
-   the disk is not marked: the product refuses it then.
-3. A machine that joins runs an older release only where nobody's disk is marked: it would be refused.
-4. Where releases are mixed, one operation stands for those that the present level adds.
+1. An older release is simulated by a node that knows only a lower feature level. It would behave differently only with
+   data that it can't read, and `check_levels` makes sure that it never gets any.
+2. The release changes while the process is down, after a crash or a normal stop. The older release may be installed
+   again as long as the disk is not marked with the new level. After that, the package refuses to start it.
+3. A machine that joins may run the older release only if no disk is marked, because otherwise it would be refused.
+4. In runs with mixed releases, one existing operation plays the part of those that the current level adds.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.disk import disk_of
 
 ADDED = cmd.SetDefault
-"""Counts as an operation of the present level."""
+"""The operation that counts as new in the current level (rule 4)."""
 
 
 def _is_old(machine: Machine) -> bool:
-    """Whether the older release can read the disk."""
+    """Whether the older release can read the machine's disk."""
     return level_of(disk_of(machine).format) <= OLDEST.level
 
 
 class Upgrades:
-    """The releases of one run: mixed, or the present one everywhere."""
+    """Assigns and upgrades the releases of a run. Some runs use the current release everywhere."""
 
     def __init__(self, cluster: Cluster, rng: random.Random) -> None:
         self._cluster = cluster
@@ -47,12 +47,12 @@ class Upgrades:
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Rule 4."""
+        """Apply rule 4."""
         with mock.patch.dict(cmd.LEVEL_OF, {ADDED: LEVEL} if self.mixed else {}):
             yield
 
     def start(self) -> None:
-        """Draw the releases to begin with; before the machines are started."""
+        """Draw the first release of each machine. Must be called before the machines are started."""
         if self.mixed:
             for machine in self._cluster.machines.values():
                 machine.release = self._rng.choice((OLDEST, OLDEST, THIS))
@@ -94,7 +94,7 @@ class Upgrades:
             machine.start()
 
     def finish(self) -> None:
-        """All that are left are upgraded."""
+        """Upgrade all machines that still run the older release."""
         self._stopped = True
         for machine in self._cluster.machines.values():
             if machine.release is OLDEST:

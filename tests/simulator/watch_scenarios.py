@@ -1,4 +1,4 @@
-"""Stories of watchers, told by hand (see `scenarios`)."""
+"""A scenario with watchers (see `scenarios`)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.simulator.watchers import LAGS, Watcher
 
 
 def watchers_are_told_all(cluster: Cluster) -> None:
-    """Writes come in bursts, so that many are applied together, some of them to several keys; watchers of all keys and
-    of one, quick and slow, are told each of them on every node."""
+    """Watchers on every node get every change, even if many writes are applied together and some change several
+    keys."""
     cluster.start()
     leader = a_leader(cluster)
     watchers: list[Watcher] = []

@@ -1,12 +1,13 @@
-"""Watchers on every machine: of all keys, of one and of some, quick and slow, and one that moves from node to node.
+"""Watchers on every machine: of all keys, of one key and of a prefix, fast and slow. Another one moves from node to
+node.
 
-Rules kept here:
+Rules:
 
-1. Each is told the truth: every change of interest once, in order, whole, with the value before; or that something is
-   lost, and then something is. What it makes of that is what the dict holds.
-2. A watcher goes on behind the revision it has reached, whatever happens to its node meanwhile; one that was told of a
-   loss begins with the state.
-3. A quick watcher reads when it is woken, and never else: so a wake-up that is missing shows at the end.
+1. A watcher gets every change of its keys once, in order, completely and with the previous value, or `HistoryLost` if
+   changes were really lost. Its changes add up to the content of the dict.
+2. If its node restarts, a watcher continues after the last revision that it has reached. After `HistoryLost`, it starts
+   again from the current state.
+3. A fast watcher reads only when it is woken, so a missing wake-up is noticed at the end.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
 
 LAGS: list[float | None] = [None, 0.05, 1.0, 8.0]
-"""Seconds between two looks; None: at once, when woken."""
+"""Seconds between two reads, or None to read as soon as the watcher is woken."""
 
 MOVES = 5.0
-"""Seconds that one who moves stays with a node."""
+"""How long the moving watcher stays at a node at most, in seconds."""
 
 
 class Watcher:
@@ -46,7 +47,7 @@ class Watcher:
         self._begun = False
 
     def attend(self, machine: Machine) -> None:
-        """Watch at this machine's node, which has just started, or takes over."""
+        """Start to watch at this machine's node."""
         self.leave()
         node = machine.node
         assert node is not None
@@ -61,7 +62,7 @@ class Watcher:
         self._woken()
 
     def leave(self) -> None:
-        """Its node is gone, or is left."""
+        """Stop watching at the current node."""
         if self._cursor is not None:
             self._cursor.close()
         if self._timer is not None:
@@ -69,7 +70,7 @@ class Watcher:
         self._cursor = self._machine = self._node = self._timer = None
 
     def _begin(self, node: LocalNode) -> None:
-        """With the state, or with nothing at all, as the seed says."""
+        """Start with the current state or, if the seed says so, with the first change."""
         self._begun = True
         if node.history.oldest or self._rng.random() < 0.5:
             self._take_state(node)
@@ -87,7 +88,7 @@ class Watcher:
         self._timer = None
         machine = self._machine
         if machine is None or machine.node is None or machine.node is not self._node:
-            return  # it has died, and this one does not stay with its machine
+            return  # the node has ended
         if machine.paused:
             self._timer = self._cluster.loop.after(0.2, self._look)
             return
@@ -96,7 +97,7 @@ class Watcher:
             self._woken()
 
     def read_all(self, node: LocalNode) -> int:
-        """Read what is there; how much that was."""
+        """Read all available changes, and return their number."""
         cursor, count = self._cursor, 0
         assert cursor is not None
         while True:
@@ -146,14 +147,15 @@ class Watcher:
             raise Violation("watch", f"{self.name}, at {self.revision}, makes {self._state} of it; it is {held}")
 
     def settle(self) -> None:
-        """All is over: one that waits to be woken has nothing left to read, and all hold what their node holds."""
+        """Check the watcher at the end of the run: a fast one must have nothing left to read, and all must have the
+        state of their node."""
         machine = self._machine
         if machine is None or machine.node is None or machine.node is not self._node:
             return
         count = self.read_all(machine.node)
         if count and self.lag is None and self._timer is None:
             raise Violation("watch", f"nobody woke {self.name} for {count} changes")
-        # One that moves may be ahead: a member that was removed while it was down never catches up.
+        # The moving watcher may be ahead: a member that was removed while it was down never catches up.
         if self.revision < machine.node.machine.revision:
             raise Violation("watch", f"{self.name} ends at {self.revision}, not {machine.node.machine.revision}")
 
@@ -192,7 +194,7 @@ class Watchers:
         self._cluster.loop.after(MOVES * self._rng.random(), self._move)
 
     def settle(self) -> None:
-        """Check what they have in the end."""
+        """Check all watchers at the end of the run."""
         for watcher in self.all:
             watcher.settle()
 
@@ -202,5 +204,5 @@ class Watchers:
 
     @property
     def losses(self) -> int:
-        """How often one of them was told of a loss."""
+        """How often a watcher got `HistoryLost`."""
         return sum(watcher.losses for watcher in self.all)

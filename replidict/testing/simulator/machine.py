@@ -1,4 +1,4 @@
-"""`Machine`: a simulated machine with a clock, a disk and a process that runs a node."""
+"""`Machine`: a simulated machine with a clock, a disk and a process that runs a node. `World`: all of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Self, TypeVar
 
 from typing_extensions import override
 
@@ -214,33 +214,10 @@ class Observer:
         """A node has stopped with `RemovedError`."""
 
 
-class Surroundings(Protocol):
-    """What the machines of a simulation share. Implemented by `World`."""
-
-    seed: int
-    options: Options
-    directory: Path
-    loop: Loop
-    trace: Trace
-    network: Network
-    counters: dict[str, int]
-    fsync_time: float
-    step_time: float
-
-    @property
-    def observer(self) -> Observer:
-        """The observer to notify."""
-        ...
-
-    def new_disk(self, machine: Machine, beginning: Beginning) -> Disk:
-        """Return a new disk for a machine."""
-        ...
-
-
 class Machine:
     """A simulated machine. `node` is None while its process is not running."""
 
-    def __init__(self, cluster: Surroundings, address: str, beginning: Beginning) -> None:
+    def __init__(self, cluster: World, address: str, beginning: Beginning) -> None:
         self.cluster = cluster
         self.address = address
         self.name = split_address(address)[0]
@@ -366,7 +343,9 @@ class Machine:
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            self._must_be_member(self._store.members)
+            members = self._store.members
+            if self.address not in (*members.voters, *members.learners):  # as in `server.open_node`
+                raise removed(self.address)
             self.node.recover()
             cluster.observer.stepped(self)
         except (StorageError, RemovedError) as error:
@@ -383,11 +362,6 @@ class Machine:
         self._schedule()
         for hook in self.on_start:
             hook()
-
-    def _must_be_member(self, known: schema.Members) -> None:
-        """Raise `RemovedError` if the node is no longer a member, as `server.open_node` does."""
-        if self.address not in (*known.voters, *known.learners):
-            raise removed(self.address)
 
     def _transport(self, *arguments: Any) -> SimulatedTransport:
         cluster, on_send = self.cluster, partial(self.cluster.observer.sent, self)
@@ -563,3 +537,79 @@ class Machine:
             self._idle_steps += 1
         self._busy_until = cluster.loop.now + lag + cluster.step_time * self.slowness
         self._schedule()
+
+
+# -- simulated cluster ------------------------------------------------------------------------------------------------
+#
+# The machines of a simulation, with the time, network and trace that they share.
+
+
+CLUSTER_ID = "simulated"
+
+
+class World:
+    """The machines of a simulation, with the time, network and trace that they share."""
+
+    def __init__(
+        self,
+        seed: int,
+        addresses: list[str],
+        options: Options,
+        directory: Path,
+        *,
+        observe: Callable[[Self], Observer] = lambda world: Observer(),
+        keep_trace: int | None = 400,
+        shows_messages: bool = True,
+    ) -> None:
+        self.seed = seed
+        self.options = options
+        self.directory = directory
+        self.loop = Loop()
+        self.trace = Trace(self.loop, keep_trace, shows_messages=shows_messages)
+        self.counters = {"steps": 0, "spins": 0, "removed": 0}
+        self.fsync_time = 0.001
+        self.step_time = 0.0001
+        self.network = Network(self.loop, self.trace, random.Random(f"{seed} network"))
+        self.observer = observe(self)
+        self.machines: dict[str, Machine] = {}
+        """All machines that were ever added, by address, including those whose nodes are no longer members."""
+        self.on_machine: list[Callable[[Machine], None]] = []
+        self._disks = 0
+        self.founders = addresses
+        for address in addresses:
+            self.add(address, self.founding(addresses))
+        self.observer.founded({a: machine.disk.node_id for a, machine in self.machines.items()})
+
+    def new_identity(self) -> str:
+        """Return the id for a new disk, which is also the id of its node."""
+        self._disks += 1
+        return f"disk-{self._disks}"
+
+    def founding(self, addresses: list[str]) -> Beginning:
+        """Return the initial content of a founder's disk."""
+        return Beginning(CLUSTER_ID, self.new_identity(), schema.Members(0, sorted(addresses), []))
+
+    def new_disk(self, machine: Machine, beginning: Beginning) -> Disk:
+        """Return a new disk for a machine."""
+        return Disk(machine.address, beginning)
+
+    def add(self, address: str, beginning: Beginning) -> Machine:
+        """Add a machine, without starting its node."""
+        machine = self.machines[address] = Machine(self, address, beginning)
+        self.network.ends[address] = machine
+        for hook in self.on_machine:
+            hook(machine)
+        return machine
+
+    def start(self) -> None:
+        """Start all nodes."""
+        for machine in self.machines.values():
+            machine.start()
+
+    def destroy(self) -> None:
+        """Free all resources, including those of running nodes."""
+        for machine in self.machines.values():
+            node = machine._gone(silently=False)
+            if node is not None:
+                machine._abandon(node)
+            machine.disk.destroy()

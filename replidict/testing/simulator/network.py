@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
-import msgspec
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from typing_extensions import override
@@ -49,7 +49,7 @@ MOST_MESSAGES = 300_000
 """The maximum number of messages in a run, thirty times the usual number. More are reported as a message storm."""
 
 
-class SimulatedHello(msgspec.Struct, frozen=True):
+class SimulatedHello(NamedTuple):
     """What a node sends in the handshake to identify itself."""
 
     node_id: str
@@ -57,27 +57,18 @@ class SimulatedHello(msgspec.Struct, frozen=True):
     may_hold_lease: bool
 
 
-encode_hello = msgspec.msgpack.encode
-decode_hello = msgspec.msgpack.Decoder(SimulatedHello).decode
-
-
 class Channel:
     """One direction of a connection."""
 
-    __slots__ = ("bytes", "delivered", "last_arrival", "lost_after", "sent", "stalled")
-
     def __init__(self) -> None:
         self.last_arrival = 0.0
-        self.sent = self.delivered = 0
-        self.bytes = 0
+        self.sent = self.delivered = self.bytes = 0
         self.lost_after: int | None = None  # messages with a greater number are lost
         self.stalled: list[tuple[int, Kind, bytes]] = []
 
 
 class SimulatedConnection:
     """A connection between two nodes. `ends` contains their addresses, the caller's first."""
-
-    __slots__ = ("accepted_by", "called_by", "channels", "cut", "ends", "noticed", "number", "opened")
 
     def __init__(self, number: int, ends: tuple[str, str], called_by: SimulatedHello) -> None:
         self.number = number
@@ -103,47 +94,26 @@ class SimulatedConnection:
 class End(Protocol):
     """The part of a machine's interface that the network uses."""
 
+    powered: bool
+    """Whether the machine has power."""
+    lag: float
+    """How long the current step has taken so far, in simulated seconds."""
+
     @property
     def reachable(self) -> bool:
         """Whether the process is running and not paused."""
-        ...
 
     @property
     def alive(self) -> bool:
         """Whether the process exists. It may be paused."""
-        ...
-
-    @property
-    def powered(self) -> bool:
-        """Whether the machine has power."""
-        ...
-
-    @property
-    def lag(self) -> float:
-        """How long the current step has taken so far, in simulated seconds."""
-        ...
 
     def receive(self, event: Event) -> None:
         """Queue a network event for the node's next step."""
-        ...
-
-
-class Caller(Protocol):
-    """The part of a transport's interface that the network uses."""
-
-    address: str
-    hello: SimulatedHello
-
-    @property
-    def wanted(self) -> Iterable[str]:
-        """The addresses of the nodes to connect to."""
-        ...
 
 
 Kind = Literal["call", "answer", "farewell", "open", "message", "closed", "lost", "refused"]
 Event = tuple[Kind, SimulatedConnection, bytes]
-"""A network event: its kind, its connection and its data. The data is an encoded message, an encoded `SimulatedHello`,
-or empty."""
+"""A network event: its kind, its connection and its data, which is an encoded message or empty."""
 
 
 class Network:
@@ -157,11 +127,11 @@ class Network:
         self.delay = (0.0002, 0.002)
         self.heavy_tail = 0.0  # the probability that a message takes ten times as long
         self.capacity = 1 << 30  # `send` returns False while more bytes than this are in flight in one direction
-        self.blocked: dict[tuple[str, str], int] = {}  # (sender, receiver) -> number of `block` calls in effect
+        self.blocked = Counter[tuple[str, str]]()  # (sender, receiver) -> number of `block` calls in effect
         self.slow: dict[tuple[str, str], float] = {}
-        self.refusing: dict[frozenset[str], int] = {}  # pair -> number of `refuse_between` calls in effect
+        self.refusing = Counter[frozenset[str]]()  # pair -> number of `refuse_between` calls in effect
         self.filter: Callable[[str, str, Message], bool] | None = None  # for tests: whether to deliver a message
-        self._transports: dict[str, Caller] = {}  # the transports of running nodes, by address
+        self._transports: dict[str, SimulatedTransport] = {}  # the transports of running nodes, by address
         self._connections: dict[frozenset[str], SimulatedConnection] = {}
         self._calls: dict[tuple[str, str], Timer] = {}  # the next connection attempts, by (caller, called node)
         self._numbers = 0
@@ -170,13 +140,9 @@ class Network:
         self.farewells = 0
         self.refused = 0
 
-    def add(self, address: str, end: End) -> None:
-        """Add a machine."""
-        self.ends[address] = end
-
     # -- connecting -------------------------------------------------------------------------------------------------
 
-    def started(self, transport: Caller) -> None:
+    def started(self, transport: SimulatedTransport) -> None:
         """Register the transport of a node that has started, and let it connect to its peers."""
         self._transports[transport.address] = transport
         for other in transport.wanted:
@@ -204,13 +170,13 @@ class Network:
                 self._call_again(caller, called)  # a connection is already being opened, but that may fail
             return
         reachable = called in self.ends and self.ends[called].reachable and self.ends[caller].reachable
-        reachable = reachable and pair not in self.refusing
-        if not reachable or self.blocked.get((caller, called)) or self.blocked.get((called, caller)):
+        reachable = reachable and not self.refusing[pair]
+        if not reachable or self.blocked[caller, called] or self.blocked[called, caller]:
             self._call_again(caller, called)
             return
         self._numbers += 1
         connection = self._connections[pair] = SimulatedConnection(self._numbers, (caller, called), transport.hello)
-        self.post(connection, called, "call", encode_hello(transport.hello))
+        self.post(connection, called, "call")
         self.loop.after(HANDSHAKE_TIMEOUT, partial(self._too_late, connection))
 
     def _call_again(self, caller: str, called: str) -> None:
@@ -224,12 +190,14 @@ class Network:
         delay = self._delay(caller, called) + self._delay(called, caller)
         self.loop.after(delay, partial(self._probe, connection, caller, self._transports.get(caller), rounds - 1))
 
-    def _probe(self, connection: SimulatedConnection, caller: str, transport: Caller | None, rounds: int) -> None:
+    def _probe(
+        self, connection: SimulatedConnection, caller: str, transport: SimulatedTransport | None, rounds: int
+    ) -> None:
         called = connection.other(caller)
         if transport is None or self._transports.get(caller) is not transport:
             return
-        refusing = frozenset(connection.ends) in self.refusing
-        if not refusing and (self.blocked.get((caller, called)) or self.blocked.get((called, caller))):
+        refusing = self.refusing[frozenset(connection.ends)]
+        if not refusing and (self.blocked[caller, called] or self.blocked[called, caller]):
             return  # no answer
         if refusing or (self.ends[called].powered and not self.ends[called].alive):
             self.trace.note("network", "refused", f"{caller} probes {called}")
@@ -311,7 +279,7 @@ class Network:
         """Hold back all messages in these directions. A direction is a pair of the sender's and the receiver's address.
         With `give_up`, the receivers close their connections after a timeout."""
         for direction in directions:
-            self.blocked[direction] = self.blocked.get(direction, 0) + 1
+            self.blocked[direction] += 1
             connection = self._connections.get(frozenset(direction))
             if give_up and connection is not None and not connection.cut:
                 wait = self.rng.uniform(0.5, 1.25) * SILENCE_TIMEOUT
@@ -320,36 +288,29 @@ class Network:
     def refuse_between(self, pairs: Iterable[frozenset[str]]) -> None:
         """Reset the connections between these pairs of nodes, and refuse new ones."""
         for pair in pairs:
-            self.refusing[pair] = self.refusing.get(pair, 0) + 1
+            self.refusing[pair] += 1
             if (connection := self._connections.get(pair)) is not None:
                 self.cut(connection)
 
     def let_through(self, pairs: Iterable[frozenset[str]]) -> None:
         """Undo one call to `refuse_between`."""
-        for pair in pairs:
-            self.refusing[pair] = self.refusing.get(pair, 1) - 1
-            if self.refusing[pair] <= 0:
-                del self.refusing[pair]
+        self.refusing -= Counter(pairs)
 
     def _give_up(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
-        if self.blocked.get(direction):
+        if self.blocked[direction]:
             self.cut(connection, slowly=True)
 
-    def unblock(self, directions: Iterable[tuple[str, str]]) -> None:
+    def unblock(self, directions: Collection[tuple[str, str]]) -> None:
         """Undo one call to `block`."""
+        self.blocked -= Counter(directions)
         for direction in directions:
-            left = self.blocked.get(direction, 0) - 1
-            if left > 0:
-                self.blocked[direction] = left
-                continue
-            self.blocked.pop(direction, None)
-            connection = self._connections.get(frozenset(direction))
+            connection = None if self.blocked[direction] else self._connections.get(frozenset(direction))
             if connection is not None and connection.channels[direction[1]].stalled:
                 self.loop.after(self.rng.uniform(0.0, 0.3), partial(self._flow, connection, direction))
 
     def _flow(self, connection: SimulatedConnection, direction: tuple[str, str]) -> None:
         channel = connection.channels[direction[1]]
-        if not self.blocked.get(direction) and not connection.cut:
+        if not self.blocked[direction] and not connection.cut:
             stalled, channel.stalled = channel.stalled, []
             for number, kind, data in stalled:
                 self._arrive(connection, direction[1], number, kind, data)
@@ -359,9 +320,9 @@ class Network:
         self.slow.clear()
         self.refusing.clear()
         self.heavy_tail = 0.0
-        for direction in list(self.blocked):
-            self.blocked[direction] = 1
-            self.unblock([direction])
+        blocked = list(self.blocked)
+        self.blocked.clear()
+        self.unblock(blocked)
         for connection in list(self._connections.values()):
             if any(c.last_arrival > self.loop.now + SILENCE_TIMEOUT for c in connection.channels.values()):
                 self.cut(connection)  # its messages are so late that a real connection would have timed out
@@ -405,7 +366,7 @@ class Network:
         channel = connection.channels[receiver]
         if channel.lost_after is not None and number > channel.lost_after:
             return
-        if channel.stalled or self.blocked.get((connection.other(receiver), receiver)):
+        if channel.stalled or self.blocked[connection.other(receiver), receiver]:
             if not connection.cut:
                 channel.stalled.append((number, kind, data))
             return
@@ -481,17 +442,13 @@ class SimulatedTransport(Transport):
             self.setOnNodeDisconnectedCallback(None)
             self._live.clear()
 
-    def abandon(self) -> None:
-        """Not supported, because a simulated process is never forked."""
-        raise NotImplementedError
-
     def handle(self, event: Event) -> None:
         """Process a network event, and notify the engine."""
         kind, connection, data = event
         address = connection.other(self.address)
         node, live = self.wanted.get(address), self._live.get(address)
         if kind == "call":
-            self._called(connection, node, decode_hello(data))
+            self._called(connection, node)
         elif connection in self._parting:
             self._parted(connection, kind, data)
         elif node is None:
@@ -507,7 +464,7 @@ class SimulatedTransport(Transport):
                 self._engine.peer_refused(address)
         elif kind == "open":
             self._open(connection, node)
-        elif (refused := self._refusal(address, connection.accepted_by)) is not None:
+        elif (refused := self._refusal(connection, address)) is not None:
             self._network.refuse(connection, refused)
         elif kind == "answer":
             self._network.post(connection, address, "open")
@@ -523,19 +480,19 @@ class SimulatedTransport(Transport):
             self._closed[node.id] = connection
             self._engine.peer_closed(node.id, connection.hello(node.id).may_hold_lease)
 
-    def _called(self, connection: SimulatedConnection, node: Node | None, hello: SimulatedHello) -> None:
+    def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
         connection.accepted_by = self.hello
         if node is None:
             self._parting.add(connection)
             self._network.bid_farewell(connection, encode(self._engine.members_are()))
-        elif (refused := self._refusal(node.id, hello)) is not None:
+        elif (refused := self._refusal(connection, node.id)) is not None:
             self._network.refuse(connection, refused)
         else:
             self._network.post(connection, node.id, "answer")
 
-    def _refusal(self, address: str, hello: SimulatedHello | None) -> str | None:
-        assert hello is not None
+    def _refusal(self, connection: SimulatedConnection, address: str) -> str | None:
+        hello = connection.hello(address)
         return self._engine.release_refusal(address, hello.release) or self._engine.identity_refusal(
             address, hello.node_id
         )

@@ -7,6 +7,7 @@ import random
 from asyncio import AbstractEventLoop, Handle, Task, TimerHandle
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -134,6 +135,10 @@ class ProgramDict(AsyncDict[Any, Any]):
 #    iterations that asyncio needs, which differs between releases of Python.
 # 2. While the machine is paused, no callback runs. When the process ends, its coroutines are closed. If they schedule
 #    callbacks while they are being closed, these are ignored.
+# 3. The loop keeps a task only until it is done. So a failed task that nobody refers to is deleted at once, and asyncio
+#    then reports its error to `call_exception_handler`.
+# 4. A program may refer to a failed task until the run ends, and asyncio then reports nothing. So the loop itself
+#    reports a failed assertion, unless another coroutine gets the task's error at the same simulated time.
 
 
 MOST_AT_ONCE = 100_000
@@ -144,8 +149,9 @@ be in an endless loop."""
 class ProgramLoop(AbstractEventLoop):
     """The event loop of one simulated process."""
 
-    def __init__(self, world: Loop, is_paused: Callable[[], bool]) -> None:
-        self._world, self._is_paused = world, is_paused
+    def __init__(self, world: Loop, is_paused: Callable[[], bool], on_error: Callable[[BaseException], object]) -> None:
+        """`on_error` is called with each error of a task or callback that the program doesn't handle."""
+        self._world, self._is_paused, self._on_error = world, is_paused, on_error
         self._ready: deque[Handle] = deque()
         self._coming = False
         self._tasks: list[Task[Any]] = []
@@ -240,8 +246,21 @@ class ProgramLoop(AbstractEventLoop):
     @override
     def create_task(self, coro: Any, *, name: object = None, context: Context | None = None, **more: Any) -> Task[Any]:
         task: Task[Any] = Task(coro, loop=self, name=None if name is None else str(name), context=context, **more)
-        self._tasks = [each for each in self._tasks if not each.done()] + [task]
+        self._tasks.append(task)
+        task.add_done_callback(self._finished)
         return task
+
+    def _finished(self, task: Task[Any]) -> None:
+        self._tasks.remove(task)  # rule 3
+        if task._log_traceback:  # nobody has got its error yet
+            self._world.after(0.0, partial(self._report_assertion, task))
+
+    def _report_assertion(self, task: Task[Any]) -> None:
+        """Report the error of a failed task if nobody has got it yet, and it is a failed assertion or a group with one
+        (rule 4)."""
+        error = task._exception if task._log_traceback else None
+        if error is not None and BaseExceptionGroup("", [error]).subgroup(AssertionError) is not None:
+            self._on_error(error)
 
     @override
     def is_running(self) -> bool:
@@ -257,16 +276,16 @@ class ProgramLoop(AbstractEventLoop):
 
     @override
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Ignore exceptions that were never retrieved, such as those of tasks whose process has ended."""
+        error = context.get("exception")
+        if error is not None and not self.over:
+            self._on_error(error)
 
 
 def _close(coroutine: Coroutine[Any, Any, Any] | Any) -> None:
     """Close a coroutine whose process has ended. This runs its `finally` blocks now, and not at an unpredictable
     time."""
-    try:
+    with suppress(BaseException):  # the process has ended, so nobody handles its errors
         coroutine.close()
-    except BaseException:  # noqa: BLE001 -- the process has ended, so nobody handles its errors
-        pass
 
 
 # -- programs ---------------------------------------------------------------------------------------------------------
@@ -323,7 +342,7 @@ class Program:
         assert node is not None
         node.locks.holder = f"{self.name} on {self._machine.address}"
         self._loop = ProgramLoop(  # type: ignore[abstract]  # workloads don't need the missing methods
-            self._world.loop, lambda: self._machine.paused
+            self._world.loop, lambda: self._machine.paused, self._judge
         )
         begin = partial(self._begin, self._loop)
         if node.copied:
@@ -353,13 +372,18 @@ class Program:
         self._world.trace.note(self.name, "end", "" if error is None else type(error).__name__)
         if error is None:
             return
-        # Restart after these errors, as a supervisor would. In an exception group, all errors must be of these types.
-        if BaseExceptionGroup("", [error]).split((ReplidictError, TimeoutError))[1] is None:
+        if not self._judge(error):  # restart, as a supervisor would
             loop = self._loop
             assert loop is not None
             self._world.loop.after(RESTART_AFTER, lambda: self._begin(loop))
-        else:
-            self.error = error
+
+    def _judge(self, error: BaseException) -> bool:
+        """Make the simulation fail, unless the error is a `ReplidictError`, a `TimeoutError` or a group of these.
+        Returns whether it fails."""
+        if BaseExceptionGroup("", [error]).split((ReplidictError, TimeoutError))[1] is None:
+            return False
+        self.error = self.error or error
+        return True
 
 
 RESTART_AFTER = 0.5

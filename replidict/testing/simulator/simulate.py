@@ -12,92 +12,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 from replidict.node.arguments import is_coroutine_function
 from replidict.options import Options
-from replidict.storage import schema
-from replidict.storage.directory import Beginning
-from replidict.testing.simulator.loop import Loop, Trace, Violation
-from replidict.testing.simulator.machine import Disk, Machine, Observer
-from replidict.testing.simulator.network import SILENCE_TIMEOUT, Network
+from replidict.testing.simulator.loop import Violation
+from replidict.testing.simulator.machine import Machine, World
+from replidict.testing.simulator.network import SILENCE_TIMEOUT
 from replidict.testing.simulator.programs import Program, Workload
-
-# -- simulated cluster ------------------------------------------------------------------------------------------------
-#
-# The machines of a simulation, with the time, network and trace that they share.
-
-
-CLUSTER_ID = "simulated"
-
-
-class World:
-    """The machines of a simulation, with the time, network and trace that they share."""
-
-    def __init__(
-        self,
-        seed: int,
-        addresses: list[str],
-        options: Options,
-        directory: Path,
-        *,
-        observe: Callable[[Self], Observer] = lambda world: Observer(),
-        keep_trace: int | None = 400,
-        shows_messages: bool = True,
-    ) -> None:
-        self.seed = seed
-        self.options = options
-        self.directory = directory
-        self.loop = Loop()
-        self.trace = Trace(self.loop, keep_trace, shows_messages=shows_messages)
-        self.counters = {"steps": 0, "spins": 0, "removed": 0}
-        self.fsync_time = 0.001
-        self.step_time = 0.0001
-        self.network = Network(self.loop, self.trace, random.Random(f"{seed} network"))
-        self.observer = observe(self)
-        self.machines: dict[str, Machine] = {}
-        """All machines that were ever added, by address, including those whose nodes are no longer members."""
-        self.on_machine: list[Callable[[Machine], None]] = []
-        self._disks = 0
-        self.founders = addresses
-        for address in addresses:
-            self.add(address, self.founding(addresses))
-        self.observer.founded({a: machine.disk.node_id for a, machine in self.machines.items()})
-
-    def new_identity(self) -> str:
-        """Return the id for a new disk, which is also the id of its node."""
-        self._disks += 1
-        return f"disk-{self._disks}"
-
-    def founding(self, addresses: list[str]) -> Beginning:
-        """Return the initial content of a founder's disk."""
-        return Beginning(CLUSTER_ID, self.new_identity(), schema.Members(0, sorted(addresses), []))
-
-    def new_disk(self, machine: Machine, beginning: Beginning) -> Disk:
-        """Return a new disk for a machine."""
-        return Disk(machine.address, beginning)
-
-    def add(self, address: str, beginning: Beginning) -> Machine:
-        """Add a machine, without starting its node."""
-        machine = self.machines[address] = Machine(self, address, beginning)
-        self.network.add(address, machine)
-        for hook in self.on_machine:
-            hook(machine)
-        return machine
-
-    def start(self) -> None:
-        """Start all nodes."""
-        for machine in self.machines.values():
-            machine.start()
-
-    def destroy(self) -> None:
-        """Free all resources, including those of running nodes."""
-        for machine in self.machines.values():
-            node = machine._gone(silently=False)
-            if node is not None:
-                machine._abandon(node)
-            machine.disk.destroy()
-
 
 # -- faults -----------------------------------------------------------------------------------------------------------
 #
@@ -120,25 +42,21 @@ class Nemesis:
         self.counts: Counter[str] = Counter()
         self._stopped = False
         self._table: dict[str, Callable[[], bool]] = {
-            "crash": self._crash,
-            "power loss": partial(self._crash, silently=True),
-            "crash of the leader": self._crash_leader,
+            "crash": partial(self._crash, self._machine),
+            "power loss": partial(self._crash, self._machine, silently=True),
+            "crash of the leader": partial(self._crash, self._leader),
             "crash of all": self._crash_all,
-            "pause": self._pause,
-            "pause of the leader": self._pause_leader,
+            "pause": partial(self._pause, self._machine),
+            "pause of the leader": partial(self._pause, self._leader),
             "clock rate": self._rate,
             "slow node": self._slow_node,
-            "node cut off": self._isolate,
-            "leader cut off": self._isolate_leader,
+            "node cut off": partial(self._isolate, self._machine),
+            "leader cut off": partial(self._isolate, self._leader),
             "split": self._split,
             "one-way": self._one_way,
             "connection lost": self._cut,
             "slow link": self._slow_link,
         }
-
-    def start(self) -> None:
-        """Schedule the first fault."""
-        self._next()
 
     def stop(self) -> None:
         """End all faults, and start the nodes that are not running."""
@@ -150,7 +68,8 @@ class Nemesis:
             self._start(machine)
         self._stopped = True
 
-    def _next(self) -> None:
+    def start(self) -> None:
+        """Schedule the next fault."""
         self._cluster.loop.after(self._rng.expovariate(1 / self.interval), self._strike)
 
     def _strike(self) -> None:
@@ -160,9 +79,9 @@ class Nemesis:
         if self._table[kind]():
             self.counts[kind] += 1
             self._cluster.trace.note("nemesis", "fault", kind)
-        self._next()
+        self.start()
 
-    def _later(self, action: Callable[[], None], scale: float = 1.0) -> None:
+    def _later(self, action: Callable[[], object], scale: float = 1.0) -> None:
         def unless_stopped() -> None:
             if not self._stopped:
                 action()
@@ -173,10 +92,8 @@ class Nemesis:
         return self._rng.choice([m for m in self._cluster.machines.values() if not m.removed])
 
     def _leader(self) -> Machine | None:
-        for machine in self._cluster.machines.values():
-            if machine.node is not None and machine.node.engine.state.is_leader:
-                return machine
-        return None
+        machines = self._cluster.machines.values()
+        return next((m for m in machines if m.node is not None and m.node.engine.state.is_leader), None)
 
     # -- processes --------------------------------------------------------------------------------------------------
 
@@ -193,19 +110,11 @@ class Nemesis:
                 self._later(partial(self._start, machine))
         self._cluster.loop.after(0.5, self.revive)
 
-    def _crash(self, *, silently: bool = False) -> bool:
-        machine = self._machine()
-        if machine.node is None:
+    def _crash(self, choose: Callable[[], Machine | None], *, silently: bool = False) -> bool:
+        machine = choose()
+        if machine is None or machine.node is None:
             return False
         machine.crash(silently=silently)
-        self._later(partial(self._start, machine))
-        return True
-
-    def _crash_leader(self) -> bool:
-        machine = self._leader()
-        if machine is None:
-            return False
-        machine.crash()
         self._later(partial(self._start, machine))
         return True
 
@@ -215,17 +124,9 @@ class Nemesis:
             self._later(partial(self._start, machine))
         return True
 
-    def _pause(self) -> bool:
-        machine = self._machine()
-        if not machine.reachable:
-            return False
-        machine.pause()
-        self._later(machine.resume)
-        return True
-
-    def _pause_leader(self) -> bool:
-        machine = self._leader()
-        if machine is None or machine.paused:
+    def _pause(self, choose: Callable[[], Machine | None]) -> bool:
+        machine = choose()
+        if machine is None or not machine.reachable:
             return False
         machine.pause()
         self._later(machine.resume)
@@ -253,12 +154,9 @@ class Nemesis:
         others = [other for other in self._cluster.machines if other != address]
         return [(address, other) for other in others] + [(other, address) for other in others]
 
-    def _isolate(self) -> bool:
-        return self._block(self._around(self._machine().address))
-
-    def _isolate_leader(self) -> bool:
-        leader = self._leader()
-        return leader is not None and self._block(self._around(leader.address))
+    def _isolate(self, choose: Callable[[], Machine | None]) -> bool:
+        machine = choose()
+        return machine is not None and self._block(self._around(machine.address))
 
     def _split(self) -> bool:
         addresses = list(self._cluster.machines)
@@ -282,11 +180,8 @@ class Nemesis:
         a, b = self._rng.sample(list(self._cluster.machines), 2)
         network = self._cluster.network
         network.slow[a, b] = self._rng.choice((10.0, 50.0, 200.0))
-        self._later(partial(self._fast_link, a, b))
+        self._later(partial(network.slow.pop, (a, b), None))
         return True
-
-    def _fast_link(self, a: str, b: str) -> None:
-        self._cluster.network.slow.pop((a, b), None)
 
 
 # -- simulate ---------------------------------------------------------------------------------------------------------
@@ -462,7 +357,8 @@ class _Run:
     def __init__(self, world: World, workload: Workload, seconds: float, faults: Collection[str]) -> None:
         self._world, self._seconds = world, seconds
         rng = random.Random(f"seed {world.seed} simulation")
-        self._draw_world(rng)
+        world.network.delay = rng.choice(((0.0002, 0.002), (0.001, 0.02), (0.0001, 0.08)))
+        world.fsync_time = rng.choice((0.0003, 0.002, 0.02))
         possible = [group for group in FAULTS if group in faults and (len(world.machines) > 1 or group in ALONE)]
         groups = rng.sample(possible, min(len(possible), rng.choice((2, 3))))
         kinds = [kind for group in groups for kind in rng.sample(FAULTS[group], min(2, len(FAULTS[group])))]
@@ -472,10 +368,6 @@ class _Run:
         world.trace.note("seed", str(world.seed), f"{kinds} every {pace[0]:g} s, for {pace[1]:g} s")
         machines = world.machines.values()
         self._programs = [Program(workload, machine, i, world.seed) for i, machine in enumerate(machines)]
-
-    def _draw_world(self, rng: random.Random) -> None:
-        self._world.network.delay = rng.choice(((0.0002, 0.002), (0.001, 0.02), (0.0001, 0.08)))
-        self._world.fsync_time = rng.choice((0.0003, 0.002, 0.02))
 
     def through(self, check: Callable[[list[Any]], object] | None) -> SimulationResult:
         """Run the workload with faults, let it finish, and call `check`."""
@@ -532,6 +424,7 @@ class _Run:
             self._go_on(FINISHING, task.done)
             if not task.done():
                 self._fail(f"check has not ended within {FINISHING:g} s")
+            self._go_on(0.0, lambda: False)  # tasks that failed at the same moment report it now
             self._must_hold(task.result())
         except SimulationFailed:
             raise

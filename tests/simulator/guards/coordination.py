@@ -1,4 +1,4 @@
-"""Guards of the clock, of leases, locks and fences."""
+"""Guards of the cluster's clock, leases, locks and fences."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("never early", scenario=scenarios.a_follower_that_says_what_time_it_is)
 def only_the_leader_ticks() -> Replacements:
-    """A follower says that much time has passed, and everything expires (etcd-io/etcd#12528)."""
+    """A follower proposes a `Tick` far in the future, and everything expires (etcd-io/etcd#12528)."""
     yield cmd, "may_be_proposed", lambda data: True
 
 
 @guard("never early", 25)
 def no_clock_but_the_cluster_s() -> Replacements:
-    """A leader says what its own clock shows: the next one's is another."""
+    """A leader uses the time of its own clock, and the next leader's clock shows another time."""
 
     def now(self: raft_node.ClockKeeper) -> int:
         return int(self._engine.clock() * 1000)
@@ -32,7 +32,7 @@ def no_clock_but_the_cluster_s() -> Replacements:
 
 @guard("never late", scenario=scenarios.leaders_that_come_and_go)
 def an_election_restarts_no_ttl() -> Replacements:
-    """A new leader counts on from the last `Tick`, and forgets what has passed since: a ttl never ends."""
+    """A new leader continues from the last `Tick` and ignores the time since then, so a ttl may never end."""
 
     def hear(self: raft_node.ClockKeeper, milliseconds: int) -> None:
         pass
@@ -49,7 +49,7 @@ def an_election_restarts_no_ttl() -> Replacements:
 
 @guard("never early", 25)
 def a_counter_keeps_its_time() -> Replacements:
-    """Each increment with a ttl begins the key's time anew, with its own ttl."""
+    """Each increment with a ttl replaces the ttl of the key."""
 
     def increment(self: StateMachine, op: cmd.IncrementExpiring) -> cmd.Result:
         return self._expiring(cmd.Expiring(cmd.Increment(op.key, op.by, op.default), op.ttl_ms, None))  # type: ignore[arg-type]
@@ -59,13 +59,13 @@ def a_counter_keeps_its_time() -> Replacements:
 
 @guard("one holder", 25)
 def granted_to_one() -> Replacements:
-    """A lock is granted to whoever asks."""
+    """A lock is granted to everybody who requests it."""
     yield machine_locks.LockRecord, "_may_grant", property(lambda self: bool(self.queue))
 
 
 @guard("never late", 25)
 def who_is_gone_leaves_the_line() -> Replacements:
-    """A waiter whose lease has ended stays in line, and is granted the lock."""
+    """A waiter whose lease has ended stays in the queue, and is granted the lock."""
 
     def end(self: machine_locks.LockTable, ended: Iterable[int]) -> None:
         waiting = {}
@@ -86,7 +86,7 @@ def who_is_gone_leaves_the_line() -> Replacements:
 
 @guard("tokens", 25)
 def tokens_grow() -> Replacements:
-    """Each name counts its own tokens, from what its holders have."""
+    """Each lock counts its tokens from those of its current holders, so tokens are used again."""
 
     def settle(self: machine_locks.LockTable, name: str, lock: machine_locks.LockRecord) -> None:
         self.token = max((ticket.token for ticket in lock.holders.values()), default=0)
@@ -98,13 +98,14 @@ def tokens_grow() -> Replacements:
 
 @guard("fences", 25)
 def fences_are_compared() -> Replacements:
-    """A write with the token of a lock that is lost is applied."""
+    """A write with the token of a lost lock is applied."""
     yield machine_locks.LockTable, "check_held", lambda self, name, token: None
 
 
 @guard("one holder", scenario=scenarios.an_answer_that_takes_long)
 def a_renewal_counts_from_when_it_was_sent() -> Replacements:
-    """A holder counts from the answer to its renewal, which may be old: the lock is another's by then."""
+    """A lease is counted from the answer to its renewal, not from the request. After a slow answer, the holder still
+    trusts a lock that somebody else has."""
 
     def acknowledged(self: coordination.HeldLeases, lease: coordination.HeldLease, sent: float) -> None:
         original(self, lease, self._engine.clock())
@@ -115,7 +116,7 @@ def a_renewal_counts_from_when_it_was_sent() -> Replacements:
 
 @guard("one holder", scenario=scenarios.one_that_leaves_the_line)
 def released_by_its_holder() -> Replacements:
-    """Whoever leaves the line, or releases, takes the lock from the one that has it."""
+    """A process that gives up waiting releases the lock of its current holder."""
 
     def release(self: machine_locks.LockTable, name: str, request: int) -> bool | None:
         lock = self.by_name.get(name)
@@ -127,13 +128,13 @@ def released_by_its_holder() -> Replacements:
 
 @guard("never late", 25)
 def who_gives_up_gives_back() -> Replacements:
-    """A request that is withdrawn stays in the log: the lock is granted to nobody."""
+    """A withdrawn request stays in the queue, and is granted the lock."""
 
     def withdraw(self: coordination.LockRequests, request: coordination.LockRequest) -> None:
         leave: Callable[..., Any] = self._leases.drop_user
         self._leases.drop_user = lambda *arguments: None  # type: ignore[method-assign]
         try:
-            self._drop(request)
+            self.forget(request)
         finally:
             self._leases.drop_user = leave  # type: ignore[method-assign]
 

@@ -1,4 +1,4 @@
-"""Guards of the digests."""
+"""Guards of the comparison of digests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("promise 5", scenario=stories.a_follower_applies_in_another_way)
 def compare_digests() -> Replacements:
-    """A node that applied a command in another way than the others goes on, and differs for ever."""
+    """A node that applied a command differently from the others continues, and differs for ever."""
 
     def question(self: DigestComparison, peer: Peer) -> DigestAt | None:
         return None
@@ -22,7 +22,7 @@ def compare_digests() -> Replacements:
 
 @guard("promise 5", scenario=stories.a_row_of_a_follower_is_flipped)
 def tell_who_differs() -> Replacements:
-    """The leader knows that a follower differs, and the follower does not."""
+    """The leader knows that a follower differs, but doesn't tell it."""
 
     def verdict(self: DigestComparison, peer: Peer) -> DigestAt | None:
         return None
@@ -32,7 +32,7 @@ def tell_who_differs() -> Replacements:
 
 @guard("promise 5", scenario=stories.a_row_of_the_leader_is_flipped)
 def stop_the_leader_too() -> Replacements:
-    """A leader that differs from all others goes on to lead."""
+    """A leader that differs from all others stays the leader."""
 
     def judge(self: DigestComparison, index: int, comparison: _Comparison) -> None:
         comparison.digests[self._state.address] = next(reversed(comparison.digests.values()))
@@ -44,13 +44,14 @@ def stop_the_leader_too() -> Replacements:
 
 @guard("promise 5", scenario=stories.a_leader_applies_in_another_way)
 def believe_a_majority_only() -> Replacements:
-    """Who differs from the leader stops, though it is the leader who is wrong."""
+    """A node that differs from the leader stops, even if the leader is the one that is wrong."""
 
     def reached(self: DigestComparison) -> None:
         index, leader = self._state.last_applied, self._state.leader
         original(self)
         if self.differing and leader is not None:
-            self._stop(index, self._known[index], self._leaders[index])
+            digests = self._comparisons[index].digests
+            self._stop(index, digests[self._state.address], digests[leader])
 
     original = DigestComparison.make_wanted_digest
     yield DigestComparison, "make_wanted_digest", reached
@@ -58,7 +59,7 @@ def believe_a_majority_only() -> Replacements:
 
 @guard("promise 5", scenario=stories.a_row_of_a_running_node_is_flipped)
 def scrub() -> Replacements:
-    """What is wrong in the file of a node that runs is not known before it is started anew."""
+    """A wrong row in the file of a running node is not found until the node restarts."""
 
     def step(self: Scrubber) -> None:
         return None
@@ -68,7 +69,7 @@ def scrub() -> Replacements:
 
 @guard("promise 5", scenario=stories.a_row_of_a_running_node_is_flipped)
 def hold_rows_against_memory() -> Replacements:
-    """Of rows in the file only the checksums are looked at, and how many there are."""
+    """Only the checksums and the number of the rows in the file are checked, not their content."""
 
     def differs(self: Scrubber, what: str) -> None:
         return None
@@ -78,13 +79,13 @@ def hold_rows_against_memory() -> Replacements:
 
 @guard("promise 5", scenario=stories.nobody_differs_under_load)
 def compare_at_the_same_index() -> Replacements:
-    """A follower tells the digest that it has when it is asked, and is compared with what it is not."""
+    """A follower answers with its current digest, which the leader then compares with one of another index."""
 
-    def hear_leader(self: DigestComparison, asked: DigestAt | None, agreed: DigestAt | None) -> None:
-        original(self, None, agreed)
+    def hear_leader(self: DigestComparison, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
+        original(self, leader, None, agreed)
         if asked is not None:
-            self._known[asked.index] = self._digest()
-            self.answer = DigestAt(asked.index, self._known[asked.index])
+            self.answer = DigestAt(asked.index, self._digest())
+            self._record(asked.index, self._state.address, self.answer.digest)
 
     original = DigestComparison.hear_leader
     yield DigestComparison, "hear_leader", hear_leader

@@ -19,7 +19,7 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("5.4.1", 25)
 def vote_for_complete_logs_only() -> Replacements:
-    """A node leads that lacks committed entries."""
+    """A node that lacks committed entries is elected."""
 
     def may_vote(self: elections.Elections, candidate: progress.Peer, message: Any, asked: int) -> bool:
         state = self._state
@@ -32,7 +32,7 @@ def vote_for_complete_logs_only() -> Replacements:
 
 @guard("5.2", 25)
 def one_vote_a_term() -> Replacements:
-    """A node votes twice in a term: two lead it."""
+    """A node votes twice in a term, so two leaders are elected."""
 
     def may_vote(self: elections.Elections, candidate: progress.Peer, message: Any, asked: int) -> bool:
         state = self._state
@@ -45,7 +45,7 @@ def one_vote_a_term() -> Replacements:
 
 @guard("E12", 25)
 def votes_of_this_election_only() -> Replacements:
-    """A vote for another term, or a mere promise to vote, counts as a vote."""
+    """A vote for another term, or a pre-vote, counts as a vote."""
 
     def on_vote_reply(self: elections.Elections, sender: progress.Peer, message: VoteReply) -> None:
         self.see_term(message.term)
@@ -58,7 +58,7 @@ def votes_of_this_election_only() -> Replacements:
 
 @guard("E12", scenario=scenarios.a_voter_counts_once, nodes=5)
 def count_voters() -> Replacements:
-    """A vote that is heard twice counts twice."""
+    """A vote that arrives twice counts twice."""
 
     def on_vote_reply(self: elections.Elections, sender: progress.Peer, message: VoteReply) -> None:
         state = self._state
@@ -73,7 +73,7 @@ def count_voters() -> Replacements:
 
 @guard("E12, thesis 9.6", scenario=scenarios.a_node_that_returns_disturbs_nobody)
 def ask_before_standing() -> Replacements:
-    """A node that was cut off raises its term all the time, and deposes the leader when it is back."""
+    """A node that is cut off keeps incrementing its term, and deposes the leader when it comes back."""
 
     def ask(self: elections.Elections, *, pre: bool, transfer: bool = False) -> None:
         if pre:
@@ -87,7 +87,7 @@ def ask_before_standing() -> Replacements:
 
 @guard("E9, thesis 6.2", scenario=scenarios.a_leader_without_a_majority_steps_down)
 def step_down_without_a_majority() -> Replacements:
-    """A deposed leader believes for long that it leads."""
+    """A leader that has lost its majority doesn't step down."""
 
     def tick(self: elections.Elections) -> None:
         if not self._state.is_leader:
@@ -99,7 +99,7 @@ def step_down_without_a_majority() -> Replacements:
 
 @guard("E12, thesis 6.4.1", scenario=scenarios.a_voter_is_true_to_its_leader)
 def silence_towards_candidates() -> Replacements:
-    """Voters elect another leader while the present one holds a lease."""
+    """Voters elect a new leader while the current one holds a lease."""
 
     def leader_is_alive(self: elections.Elections) -> bool:
         return False
@@ -109,7 +109,7 @@ def silence_towards_candidates() -> Replacements:
 
 @guard("thesis 6.4.1", scenario=scenarios.a_voter_is_true_after_a_restart)
 def silence_after_a_restart() -> Replacements:
-    """A node forgets, by restarting, that it promised a leader its silence."""
+    """A voter that restarts votes at once, although the leader's lease relies on what it acknowledged before."""
 
     def init(self: elections.Elections, *arguments: Any) -> None:
         original(self, *arguments)
@@ -121,7 +121,7 @@ def silence_after_a_restart() -> Replacements:
 
 @guard("fig. 2, all servers", 25)
 def follow_higher_terms() -> Replacements:
-    """A node does not take over a higher term: it can't vote, and a deposed leader goes on."""
+    """A node ignores higher terms: it can't vote in them, and a deposed leader continues."""
 
     def see_term(self: elections.Elections, term: int) -> None:
         pass
@@ -131,7 +131,7 @@ def follow_higher_terms() -> Replacements:
 
 @guard("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_serves_no_read)
 def a_round_for_each_read() -> Replacements:
-    """A deposed leader that does not know it yet answers a linearizable read."""
+    """A deposed leader that doesn't know it yet serves a linearizable read."""
 
     def begin_round(self: read_index.ReadIndex, answers: list[read_index.Answer]) -> None:
         state = self._state
@@ -144,7 +144,7 @@ def a_round_for_each_read() -> Replacements:
 
 @guard("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_helps_no_follower_to_read, nodes=5)
 def a_question_is_one_answer() -> Replacements:
-    """A deposed leader takes a follower's question for the answer of a majority, and the follower reads what is old."""
+    """A deposed leader answers a follower's read without asking a majority, and the follower reads an old value."""
 
     def on_read_index_request(self: read_index.ReadIndex, peer: progress.Peer, message: ReadIndexRequest) -> None:
         index = self._state.commit_index if self._state.is_leader else None
@@ -155,7 +155,7 @@ def a_question_is_one_answer() -> Replacements:
 
 @guard("thesis 6.4, step 1", scenario=scenarios.a_new_leader_serves_no_read_yet)
 def read_after_an_entry_of_the_own_term() -> Replacements:
-    """A new leader, which does not know yet what is committed, answers a linearizable read."""
+    """A new leader serves a linearizable read before it knows what is committed."""
 
     def begin_round(self: read_index.ReadIndex, answers: list[read_index.Answer]) -> None:
         state = self._state
@@ -176,7 +176,7 @@ def read_after_an_entry_of_the_own_term() -> Replacements:
 
 @guard("thesis 6.4, step 4", 50)
 def wait_for_the_read_index() -> Replacements:
-    """A read is served before this node has applied what it must see."""
+    """A read is served before the node has applied its log up to the read index."""
 
     def release(self: reads.Reads) -> None:
         while self.confirmed:
@@ -188,13 +188,13 @@ def wait_for_the_read_index() -> Replacements:
 
 @guard("thesis 6.4.1", scenario=scenarios.a_lease_ends_before_the_next_leader)
 def a_lease_shorter_than_the_silence() -> Replacements:
-    """A lease outlives the time for which voters keep silent."""
+    """A lease lasts longer than the time for which voters ignore candidates."""
     yield read_index, "CLOCK_DRIFT", -1.0
 
 
 @guard("thesis 6.4.1", scenario=scenarios.a_lease_ends_with_a_transfer)
 def no_lease_after_a_transfer() -> Replacements:
-    """A leader that asked another one to stand still reads under its lease."""
+    """A leader that has asked another node to take over still reads under its lease."""
 
     def end_lease(self: read_index.ReadIndex) -> None:
         pass
@@ -204,7 +204,7 @@ def no_lease_after_a_transfer() -> Replacements:
 
 @guard("promise 3", scenario=scenarios.an_answer_meets_a_full_queue)
 def answers_wait_for_their_queue() -> Replacements:
-    """The answer to a follower's read is dropped where much else is under way: the read waits for ever."""
+    """The answer to a follower's read is dropped if the connection's queue is full, so the read waits for ever."""
 
     def answer(self: outbox.Outbox, receiver: progress.Peer, connection: int, message: Any) -> None:
         if receiver.connections == connection:
@@ -215,7 +215,7 @@ def answers_wait_for_their_queue() -> Replacements:
 
 @guard("bounded staleness", 25)
 def fresh_by_own_term_only() -> Replacements:
-    """A new leader tells followers that they are up to date, before it knows what is committed."""
+    """A new leader tells followers that they are up to date before it knows what is committed."""
 
     def send(self: replication.Replication, receiver: progress.Peer, *arguments: Any) -> bool:
         term = self._state.term
@@ -232,7 +232,8 @@ def fresh_by_own_term_only() -> Replacements:
 
 @guard("bounded staleness", 50)
 def forget_the_clock_of_a_last_life() -> Replacements:
-    """A node whose clock began anew with its machine believes itself fresh, by what is said of its old clock."""
+    """After a machine has lost power and its clock has restarted, the node trusts timestamps of the old clock, and
+    wrongly considers itself up to date."""
 
     def reconnected(self: progress.Peer) -> None:
         stamp = getattr(self, "stamp", 0.0)
@@ -251,7 +252,7 @@ def forget_the_clock_of_a_last_life() -> Replacements:
 
 @guard("bounded staleness", 25)
 def fresh_when_applied() -> Replacements:
-    """A node believes itself fresh though it has not applied yet what it knows to be committed."""
+    """A node considers itself up to date before it has applied everything that it knows to be committed."""
 
     def note_time(self: read_index.ReadIndex) -> None:
         state = self._state
@@ -267,7 +268,7 @@ def fresh_when_applied() -> Replacements:
 
 @guard("failover", scenario=failover_scenarios.a_killed_leader_is_replaced_at_once)
 def evidence_that_the_leader_died() -> Replacements:
-    """The followers of a leader that was killed wait for its election timeout to pass."""
+    """When the leader is killed, its followers wait for the election timeout."""
 
     def on_closed(self: leader_death.LeaderDeath, peer: progress.Peer, may_hold_lease: bool) -> None:
         pass
@@ -277,7 +278,7 @@ def evidence_that_the_leader_died() -> Replacements:
 
 @guard("thesis 4.2.3", scenario=failover_scenarios.a_leader_that_loses_its_connections_leads_on)
 def a_refusal_beside_the_end_of_a_connection() -> Replacements:
-    """A leader is deposed because its connections were closed, though it lives."""
+    """A leader is deposed because its connections were closed, although it is alive."""
 
     def on_closed(self: leader_death.LeaderDeath, peer: progress.Peer, may_hold_lease: bool) -> None:
         if peer.address == self._state.leader:
@@ -288,7 +289,7 @@ def a_refusal_beside_the_end_of_a_connection() -> Replacements:
 
 @guard("thesis 4.2.3", scenario=failover_scenarios.who_alone_is_refused_disturbs_nobody)
 def a_voter_believes_its_own_eyes() -> Replacements:
-    """A voter that hears its leader believes a candidate that the leader has died."""
+    """A voter that still hears from the leader votes for a candidate that considers the leader dead."""
 
     def on_request_vote(self: elections.Elections, sender: progress.Peer, message: Any) -> None:
         if message.pre:
@@ -301,7 +302,7 @@ def a_voter_believes_its_own_eyes() -> Replacements:
 
 @guard("thesis 6.4.1", scenario=failover_scenarios.a_leader_with_a_lease_seems_to_have_ended)
 def no_evidence_against_a_lease() -> Replacements:
-    """Voters that saw a leader's connections refused elect another one while it holds a lease."""
+    """Voters to which a leader seems dead elect a new one while the old one holds a lease."""
 
     def on_closed(self: leader_death.LeaderDeath, peer: progress.Peer, may_hold_lease: bool) -> None:
         original(self, peer, False)

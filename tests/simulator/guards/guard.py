@@ -1,4 +1,4 @@
-"""One guard: what keeps the engine safe, and how it is taken out."""
+"""`Guard`, and the functions that register guards and take them out."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Replacements = Iterator[tuple[Any, str, Any]]
 
 @dataclass(frozen=True)
 class Guard:
-    """One guard, and how to take it out."""
+    """A guard, and how to take it out."""
 
     name: str
     row: str
@@ -24,8 +24,8 @@ class Guard:
     within: int
     remove: Callable[[], Replacements]
     scenario: Scenario | None = None
-    nodes: int = 3  # in the scenario
-    changing: bool = False  # the members, in the seeds
+    nodes: int = 3  # number of nodes in the scenario
+    changing: bool = False  # whether the members change in the seeds
 
 
 GUARDS: dict[str, Guard] = {}
@@ -35,7 +35,8 @@ STORY_OPTIONS = Options(lease_reads=True)
 def guard(
     row: str, within: int = 0, scenario: Scenario | None = None, nodes: int = 3, *, changing: bool = False
 ) -> Callable[[Callable[[], Replacements]], Callable[[], Replacements]]:
-    """Register a guard under the name of the function; with a scenario, that is what finds it."""
+    """Register a guard under the name of the function. If it has a scenario, that must notice when the guard is
+    missing."""
 
     def register(remove: Callable[[], Replacements]) -> Callable[[], Replacements]:
         name = remove.__name__.replace("_", "-")
@@ -48,7 +49,7 @@ def guard(
 
 @contextmanager
 def without(name: str | None) -> Iterator[None]:
-    """Take a guard out; None: all stay."""
+    """Take a guard out for a while. If `name` is None, all guards stay."""
     with ExitStack() as stack:
         if name is not None:
             for owner, attribute, replacement in GUARDS[name].remove():

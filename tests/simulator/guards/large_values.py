@@ -1,9 +1,10 @@
-"""Guards of large values, which are written once (see `storage.large_values`)."""
+"""Guards of large values, which are stored separately (see `storage.large_values`)."""
 
 from __future__ import annotations
 
 from replidict.storage import schema
-from replidict.storage.large_values import LargeValues, LogRow, ids
+from replidict.storage.large_values import LargeValues
+from replidict.storage.log import LogRow, ids
 from replidict.storage.schema import put
 from tests.simulator import large_value_scenarios
 from tests.simulator.guards.guard import Replacements, guard
@@ -11,7 +12,7 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("large values", scenario=large_value_scenarios.a_node_dies_beside_a_large_value)
 def value_and_row_in_one_transaction() -> Replacements:
-    """A crash parts the row of a log entry from the value that was cut out of it."""
+    """A log entry and its large value are committed separately, so a crash in between loses the value."""
 
     def cut(self: LargeValues, rows: list[LogRow]) -> list[LogRow]:
         left, db = original(self, rows), self._db
@@ -32,7 +33,7 @@ def value_and_row_in_one_transaction() -> Replacements:
 
 @guard("large values", scenario=large_value_scenarios.a_large_value_outlives_its_entry)
 def keep_the_values_of_the_state() -> Replacements:
-    """A value goes with its log entry, though a key has it still."""
+    """A value is deleted with its log entry, although a key still has it."""
 
     def compact(self: LargeValues, last: int) -> None:
         self._db.execute("DELETE FROM large_value WHERE id BETWEEN ? AND ?", ids(self._log.start.index + 1, last))
@@ -42,7 +43,7 @@ def keep_the_values_of_the_state() -> Replacements:
 
 @guard("large values", scenario=large_value_scenarios.a_large_value_outlives_its_key)
 def keep_the_values_of_the_log() -> Replacements:
-    """A value goes when its key is written again, though the log has the entry still."""
+    """A value is deleted when its key is overwritten, although the log still refers to it."""
 
     def release(self: LargeValues, rows: list[tuple[int, int]]) -> None:
         for position, value in rows:
@@ -54,7 +55,8 @@ def keep_the_values_of_the_log() -> Replacements:
 
 @guard("large values", scenario=large_value_scenarios.a_large_value_is_cut_off)
 def cut_off_values_with_entries() -> Replacements:
-    """Entries that are cut off leave their values, which are taken for those of the entries in their place."""
+    """When entries are cut off, their large values remain, and are mistaken for those of the entries that replace
+    them."""
 
     def cut_off(self: LargeValues, index: int) -> None:
         pass

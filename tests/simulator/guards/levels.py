@@ -14,7 +14,7 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("feature levels", scenario=level_scenarios.a_learner_that_has_not_answered)
 def wait_for_learners() -> Replacements:
-    """The level is raised before a learner has said that it knows it."""
+    """The level is raised before a learner has reported that it knows it."""
 
     def raise_level(self: raft_node.FeatureLevel) -> None:
         peers, voters = self._engine.peers, self._engine.state.members.voters
@@ -30,7 +30,7 @@ def wait_for_learners() -> Replacements:
 
 @guard("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
 def a_release_that_is_not_known_is_the_first() -> Replacements:
-    """A member that does not say what it runs counts as if it knew the level."""
+    """A member that has not reported its release counts as if it knew the level."""
 
     def known(peer: Peer) -> Release:
         return THIS
@@ -40,13 +40,13 @@ def a_release_that_is_not_known_is_the_first() -> Replacements:
 
 @guard("feature levels", 25)
 def refuse_before_it_is_proposed() -> Replacements:
-    """A command above the cluster's level is proposed too early."""
+    """A command is proposed before the cluster has reached its level."""
     yield raft_node.FeatureLevel, "current", THIS.level
 
 
 @guard("feature levels", scenario=level_scenarios.an_older_release_is_put_back_too_late)
 def refuse_older_releases() -> Replacements:
-    """A node with an older release is let in again by those whose log it can't read."""
+    """A node with an older release can connect again to members whose log it can't read."""
 
     def too_old(self: raft_node.FeatureLevel, address: str, release: Release) -> str | None:
         return None
@@ -56,7 +56,7 @@ def refuse_older_releases() -> Replacements:
 
 @guard("feature levels", scenario=level_scenarios.the_next_leader_has_an_older_follower)
 def part_from_older_releases() -> Replacements:
-    """A connection to a node with an older release stays when the log goes beyond that."""
+    """A node stays connected to an older release although its log now has entries that the older release can't read."""
 
     def stay(self: raft_node.FeatureLevel) -> None:
         pass
@@ -66,7 +66,8 @@ def part_from_older_releases() -> Replacements:
 
 @guard("feature levels", 5)
 def mark_the_file() -> Replacements:
-    """The entry that raises the level is written to a file that an older release opens and misreads."""
+    """The entry that raises the level is written to a file without marking it, so an older release opens and misreads
+    the file."""
 
     def follow(self: FileFormat, entries: Any) -> None:
         pass

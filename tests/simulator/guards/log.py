@@ -1,9 +1,8 @@
-"""Guards of the log, of the disk and of snapshots."""
+"""Guards of the log, the disk and snapshots."""
 
 from __future__ import annotations
 
 from concurrent.futures import Future
-from sqlite3 import Connection
 from typing import Any
 
 import msgspec
@@ -20,7 +19,6 @@ from replidict.raft import replication as append_entries
 from replidict.raft import state as progress
 from replidict.raft.state import Role
 from replidict.storage import schema, store
-from replidict.storage.large_values import LargeValues
 from replidict.storage.log import CachedLog
 from replidict.storage.snapshot import Snapshot
 from tests.simulator import scenarios
@@ -29,7 +27,7 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("E1", 25)
 def delete_only_from_a_conflict() -> Replacements:
-    """A message that comes late deletes entries that match, and that may be committed."""
+    """A late message deletes entries that match, and that may be committed."""
 
     def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
         held = self._state.log
@@ -47,7 +45,7 @@ def delete_only_from_a_conflict() -> Replacements:
 
 @guard("E1", scenario=scenarios.no_entry_is_deleted_or_sent_again)
 def never_lower_next_index() -> Replacements:
-    """The leader sends again what is under way (and, with PySyncObj, the follower deletes it first)."""
+    """The leader sends entries again that are in flight. (In PySyncObj, the follower also deletes them first.)"""
 
     def acknowledged(self: progress.Peer, match_index: int) -> None:
         original(self, match_index)
@@ -59,7 +57,7 @@ def never_lower_next_index() -> Replacements:
 
 @guard("fig. 2, rule 2", 25)
 def refuse_what_does_not_follow() -> Replacements:
-    """Entries are taken after a predecessor that is not the leader's: logs fork."""
+    """A follower accepts entries whose previous entry is not the leader's, so logs diverge."""
 
     def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
         held = self._state.log
@@ -81,7 +79,7 @@ def refuse_what_does_not_follow() -> Replacements:
 
 @guard("E1", 150)
 def acknowledge_what_was_verified() -> Replacements:
-    """A follower acknowledges the end of its log, of which the message said nothing."""
+    """A follower acknowledges its whole log, including entries that the leader's message did not cover."""
 
     def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
         found = original(self, message)
@@ -93,7 +91,7 @@ def acknowledge_what_was_verified() -> Replacements:
 
 @guard("E2", scenario=scenarios.a_late_acknowledgement, nodes=5)
 def terms_on_acknowledgements() -> Replacements:
-    """A late acknowledgement of an earlier term counts for a leader that was elected again."""
+    """A late acknowledgement from an earlier term counts for a leader that was elected again."""
 
     def on_append_reply(self: replication.Replication, sender: progress.Peer, message: AppendReply) -> None:
         if message.term < self._state.term:
@@ -105,7 +103,7 @@ def terms_on_acknowledgements() -> Replacements:
 
 
 def sent_at_once(kind: type[Any]) -> Replacements:
-    """Messages of this kind do not wait for the disk."""
+    """Send messages of this kind without waiting for the disk."""
 
     def hold(self: outbox.Outbox, receiver: progress.Peer, message: Any) -> None:
         if isinstance(message, kind):
@@ -119,19 +117,19 @@ def sent_at_once(kind: type[Any]) -> Replacements:
 
 @guard("E3", 25)
 def acknowledge_after_the_disk() -> Replacements:
-    """An append is acknowledged before it is on disk."""
+    """An entry is acknowledged before it is on disk."""
     return sent_at_once(AppendReply)
 
 
 @guard("E3", 25)
 def vote_after_the_disk() -> Replacements:
-    """A vote is given before it is on disk: after a crash the node votes again."""
+    """A vote is sent before it is on disk, so after a crash the node may vote again."""
     return sent_at_once(VoteReply)
 
 
 @guard("E3", 25)
 def own_vote_on_disk_first() -> Replacements:
-    """A candidate asks for votes before its own is on disk."""
+    """A candidate requests votes before its own vote is on disk."""
 
     def stand(self: elections.Elections, *, transfer: bool) -> None:
         state = self._state
@@ -144,7 +142,7 @@ def own_vote_on_disk_first() -> Replacements:
 
 @guard("E3", 25)
 def keep_the_vote() -> Replacements:
-    """Term and vote live in memory only: after a restart the node votes again."""
+    """Term and vote are only kept in memory, so after a restart the node may vote again."""
 
     def set_vote(self: store.Store, term: int, voted_for: str | None) -> None:
         pass
@@ -154,7 +152,7 @@ def keep_the_vote() -> Replacements:
 
 @guard("E3", scenario=scenarios.a_leader_counts_what_it_has_stored)
 def leader_counts_its_disk() -> Replacements:
-    """The leader counts itself for entries that it has not written yet."""
+    """The leader counts itself for entries that are not on its disk yet."""
 
     def append(self: CachedLog, entries: list[Any]) -> None:
         original(self, entries)
@@ -166,7 +164,7 @@ def leader_counts_its_disk() -> Replacements:
 
 @guard("promise 8", 25)
 def stop_at_a_failed_commit() -> Replacements:
-    """A commit that failed is taken for done."""
+    """A failed commit is treated as successful."""
 
     def commit(self: store.Store, *arguments: int) -> None:
         try:
@@ -178,7 +176,7 @@ def stop_at_a_failed_commit() -> Replacements:
             self.log.durable_index = self.log.last_index
             self.log.appended.clear()
             self.log.cut_from = None
-            self._dirty = False
+            self.term_pending = False
 
     original = store.Store.commit
     yield store.Store, "commit", commit
@@ -186,17 +184,17 @@ def stop_at_a_failed_commit() -> Replacements:
 
 @guard("E4", 25)
 def state_and_index_in_one_transaction() -> Replacements:
-    """A crash parts the state table from its applied index."""
+    """The state table and its applied index are committed separately, so a crash in between makes them inconsistent."""
 
     def move_on(self: store.Store, applied: schema.Applied) -> None:
         original(self, applied)
         rows = self.applied
         self._db.execute("DELETE FROM fact WHERE name = 'applied'")
         before = getattr(self, "_applied_before", schema.Applied())
-        self._put_fact("applied", before)
+        self._put_facts(applied=before)
         self._db.execute("COMMIT")
         self._db.execute("BEGIN IMMEDIATE")
-        self._put_fact("applied", rows)
+        self._put_facts(applied=rows)
         self._applied_before = rows  # type: ignore[attr-defined]
 
     def init(self: store.Store, *arguments: Any, **options: Any) -> None:
@@ -210,26 +208,21 @@ def state_and_index_in_one_transaction() -> Replacements:
 
 @guard("E4", 25)
 def compact_only_what_is_covered() -> Replacements:
-    """The log is cut short beyond what the state table covers: a restart has lost entries."""
+    """The log is compacted beyond what the state table includes, so a restart loses entries."""
 
-    def too_much(
-        db: Connection, log: CachedLog, large: LargeValues, applied: int, retain: int, keep: int | None
-    ) -> bool:
-        last = min(log.durable_index, log.last_index - retain)
-        if last <= log.start.index:
+    def too_much(self: store.Store, retain_bytes: int | None = None) -> bool:
+        last = min(self.log.durable_index, self.log.last_index - self.log_retain)
+        if last <= self.log.start.index:
             return False
-        term = log.term_at(last)
-        assert term is not None
-        db.execute("DELETE FROM log WHERE idx <= ?", (last,))
-        log.compact(last, term)
+        self._delete_entries(last)
         return True
 
-    yield store, "compact", too_much
+    yield store.Store, "_compact", too_much
 
 
 @guard("5.4.2", scenario=scenarios.figure_8)
 def commit_by_counting_own_term_only() -> Replacements:
-    """An entry of an earlier term is taken as committed because a majority holds it (figure 8)."""
+    """An entry of an earlier term counts as committed because a majority has it (figure 8)."""
 
     def advance(self: replication.Replication) -> None:
         state = self._state
@@ -245,7 +238,7 @@ def commit_by_counting_own_term_only() -> Replacements:
 
 @guard("fig. 2, rule 5", 150)
 def commit_only_what_was_verified() -> Replacements:
-    """A follower takes entries as committed that the leader never said it shares."""
+    """A follower treats entries as committed before it knows that they match the leader's."""
 
     def commit_to(self: append_entries.Follower, commit_index: int) -> None:
         state = self._state
@@ -256,7 +249,7 @@ def commit_only_what_was_verified() -> Replacements:
 
 @guard("E5", 25)
 def acknowledge_a_snapshot_when_installed() -> Replacements:
-    """A snapshot is acknowledged when it has arrived, whether or not it can be installed."""
+    """A snapshot is acknowledged when it has arrived, even if it can't be installed."""
 
     def on_snapshot_piece(
         self: install_snapshot.InstallSnapshot, sender: progress.Peer, message: SnapshotPiece
@@ -272,13 +265,13 @@ def acknowledge_a_snapshot_when_installed() -> Replacements:
 
 @guard("fig. 13", scenario=scenarios.a_snapshot_that_does_not_fit_at_first)
 def go_on_when_there_is_room() -> Replacements:
-    """A snapshot whose first piece meets a full queue is never sent, and the log is kept for it for ever."""
+    """A snapshot is never sent if the queue is full at first, and the leader keeps its log for it for ever."""
     yield install_snapshot.InstallSnapshot, "heard", lambda self, sender: None
 
 
 @guard("E5", 100)
 def check_a_snapshot() -> Replacements:
-    """A snapshot that was damaged on its way is installed."""
+    """A snapshot that was damaged in transit is installed."""
 
     def install(self: install_snapshot.InstallSnapshot, incoming: Any) -> None:
         message = incoming.message
@@ -293,7 +286,7 @@ def check_a_snapshot() -> Replacements:
 
 @guard("E6", scenario=scenarios.a_snapshot_of_long_ago)
 def refuse_old_snapshots() -> Replacements:
-    """A snapshot that is older than the state takes a follower back."""
+    """A snapshot that is older than a follower's state sets it back."""
 
     def is_no_news(self: install_snapshot.InstallSnapshot, index: int, term: int) -> bool:
         return False
@@ -303,7 +296,7 @@ def refuse_old_snapshots() -> Replacements:
 
 @guard("fig. 13, rule 6", scenario=scenarios.a_snapshot_of_what_is_known)
 def keep_the_log_after_a_snapshot() -> Replacements:
-    """A snapshot of what the log already holds throws away the entries after it, which may be committed."""
+    """A follower that gets a snapshot of entries in its log discards the later ones, which may be committed."""
 
     def is_no_news(self: install_snapshot.InstallSnapshot, index: int, term: int) -> bool:
         return index <= self._state.last_applied

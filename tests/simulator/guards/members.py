@@ -18,7 +18,8 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("E8, thesis 4.1", 25, changing=True)
 def one_change_at_a_time() -> Replacements:
-    """A change is made while the last one is not committed: majorities that do not overlap are in force at once."""
+    """A change is made before the previous one is committed, so majorities that don't overlap are in force at the same
+    time."""
 
     def not_now(self: reconfiguration.Reconfiguration) -> str | None:
         why = original(self)
@@ -30,7 +31,8 @@ def one_change_at_a_time() -> Replacements:
 
 @guard("thesis 4.1, 2015", 100, changing=True)
 def change_in_a_term_of_ones_own() -> Replacements:
-    """A new leader makes a change before it has committed an entry of its own term, beside one it does not know of."""
+    """A new leader changes the members before it has committed an entry of its own term, unaware of an earlier
+    change."""
 
     def not_now(self: reconfiguration.Reconfiguration) -> str | None:
         why = original(self)
@@ -42,7 +44,7 @@ def change_in_a_term_of_ones_own() -> Replacements:
 
 @guard("thesis 4.1", 25, changing=True)
 def in_force_when_appended() -> Replacements:
-    """A configuration is in force only once it is committed: nodes count by different ones."""
+    """A configuration is used only once it is committed, so nodes count the majorities of different configurations."""
 
     def note(self: configuration.Configurations, entries: Any) -> bool:
         found = original_note(self, entries)
@@ -61,18 +63,21 @@ def in_force_when_appended() -> Replacements:
 
 @guard("thesis 4.1", scenario=member_scenarios.a_backup_beside_a_change)
 def members_before_the_state() -> Replacements:
-    """A backup brings the state table up to date, but not the members: a crash forgets one that it covers."""
+    """A backup writes the state table without the configuration, so a crash loses a change that the table already
+    includes."""
 
     def flush(self: store.Store) -> None:
         while self.table.behind:
-            self._follow()
+            with self.errors("write"), self._transaction():
+                self._move_on(self.table.write_large_step())
+            self.table.written()
 
     yield store.Store, "flush", flush
 
 
 @guard("thesis 4.1", scenario=member_scenarios.a_change_is_cut_off)
 def taken_back_with_its_entry() -> Replacements:
-    """A configuration stays in force although its entry was cut off the log."""
+    """A configuration stays in force although its entry was cut off."""
 
     def cut(self: configuration.Configurations, index: int) -> bool:
         return False
@@ -82,17 +87,18 @@ def taken_back_with_its_entry() -> Replacements:
 
 @guard("E8", 50, changing=True)
 def in_force_after_a_restart() -> Replacements:
-    """A node that restarts goes by the last committed configuration, and forgets the one in its log."""
+    """After a restart, a node uses the last committed configuration, not a later one in its log."""
 
-    def of_log(applied: MemberSet, entries: Any) -> configuration.Configurations:
-        return configuration.Configurations(applied)
+    def init(self: configuration.Configurations, applied: MemberSet, entries: Any = ()) -> None:
+        original(self, applied)
 
-    yield configuration.Configurations, "of_log", of_log
+    original = configuration.Configurations.__init__
+    yield configuration.Configurations, "__init__", init
 
 
 @guard("thesis 4.2.1", 25, changing=True)
 def learners_do_not_count() -> Replacements:
-    """A learner's vote and its acknowledgements count as a voter's."""
+    """A learner's votes and acknowledgements count like a voter's."""
 
     def is_majority(self: MemberSet, addresses: Any) -> bool:
         return len(self.all.intersection(addresses)) * 2 > len(self.voters)
@@ -118,7 +124,7 @@ def learners_do_not_count() -> Replacements:
 
 @guard("thesis 4.2.1", 25, changing=True)
 def learners_first() -> Replacements:
-    """A node is a voter from the start, with an empty log: for long, a majority may have to wait for it."""
+    """A new node is a voter immediately, with an empty log, so a majority may have to wait for it for a long time."""
 
     def added(self: reconfiguration.Reconfiguration, change: AddMember) -> MemberSet | tuple[Verdict, str]:
         wanted = original(self, change)
@@ -132,7 +138,7 @@ def learners_first() -> Replacements:
 
 @guard("thesis 4.2.2", 50, changing=True)
 def hand_over_before_leaving() -> Replacements:
-    """A leader removes itself, and manages a cluster that it is no part of."""
+    """A leader that has removed itself goes on leading the cluster."""
 
     def removed(self: reconfiguration.Reconfiguration, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
         members, address = self._state.members, change.address
@@ -146,7 +152,8 @@ def hand_over_before_leaving() -> Replacements:
 
 @guard("thesis 4.1", scenario=member_scenarios.who_is_let_go_takes_it_back, nodes=5)
 def listen_until_it_is_committed() -> Replacements:
-    """Whom an uncommitted change lets go is not listened to: if it is elected, it can't take the change back."""
+    """A node ignores a member that an uncommitted change removes. If that member is elected, it can't undo the change
+    there."""
 
     def heard(self: configuration.Configurations) -> frozenset[str]:
         return self.current.all
@@ -156,7 +163,7 @@ def listen_until_it_is_committed() -> Replacements:
 
 @guard("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)
 def stand_until_it_is_committed() -> Replacements:
-    """A voter that an uncommitted change lets go does not stand, although only its log is complete."""
+    """A voter that an uncommitted change removes never becomes a candidate, although only its log is complete."""
 
     def members(self: state.RaftState) -> MemberSet:
         return self.configurations.current
@@ -166,7 +173,7 @@ def stand_until_it_is_committed() -> Replacements:
 
 @guard("a wiped disk", scenario=member_scenarios.a_new_disk_forgets_a_write)
 def only_the_disk_that_is_known() -> Replacements:
-    """A new disk under an old address counts as the old one: it has forgotten votes and entries."""
+    """A new disk at an old address counts as the old one, although votes and entries are missing from it."""
 
     def admit(self: engine.Engine, address: str, node_id: str) -> str | None:
         return None
@@ -176,7 +183,8 @@ def only_the_disk_that_is_known() -> Replacements:
 
 @guard("thesis 4.2.3", 50, changing=True)
 def tell_who_the_members_are() -> Replacements:
-    """A member that was away while the members changed goes on with those it knew: it never hears of its removal."""
+    """A member that was away while the members changed keeps the old configuration, and never learns that it was
+    removed."""
 
     def hear(self: engine.Engine, message: Any) -> None:
         pass
@@ -186,7 +194,7 @@ def tell_who_the_members_are() -> Replacements:
 
 @guard("thesis 4.1", scenario=member_scenarios.all_it_knew_are_gone)
 def hear_non_members_on_the_members() -> Replacements:
-    """A member that was away while all others were replaced listens to none of them."""
+    """A member that was away while all others were replaced listens to none of the new ones."""
 
     def parted(self: SimulatedTransport, connection: Any, *what: Any) -> None:
         self._network.cut(connection)
@@ -196,7 +204,7 @@ def hear_non_members_on_the_members() -> Replacements:
 
 @guard("thesis 4.1", 50, changing=True)
 def never_go_back_to_older_members() -> Replacements:
-    """What others say of the members is believed, also if it is older than what is known here."""
+    """A node adopts a configuration from another member even if it is older than its own."""
 
     def adopt(self: configuration.Configurations, committed: MemberSet, commit_index: int) -> bool:
         if committed == self._known[0]:
@@ -214,7 +222,7 @@ def never_go_back_to_older_members() -> Replacements:
 
 @guard("majority", scenario=member_scenarios.a_new_leader_knows_nobody_yet)
 def count_who_has_answered() -> Replacements:
-    """A new leader takes a voter for alive that has not answered it yet, and removes one that is needed."""
+    """A new leader assumes that a voter is alive before it has answered, and removes another one that is needed."""
 
     def missing(self: reconfiguration.Reconfiguration, voters: frozenset[str]) -> list[str]:
         for peer in self._state.peers.values():
@@ -227,10 +235,10 @@ def count_who_has_answered() -> Replacements:
 
 @guard("thesis 6.4", scenario=member_scenarios.a_read_while_the_cluster_shrinks)
 def count_again_when_members_leave() -> Replacements:
-    """A read whose round waits for a member that leaves waits for ever."""
+    """A read that waits for a removed member's answer waits for ever."""
 
     def count(self: quorum_rounds.QuorumRounds) -> None:
-        if self._state.members.voters != {self._state.address}:  # of whom nobody answers
+        if self._state.members.voters != {self._state.address}:  # a single voter gets no answers
             original(self)
 
     original = quorum_rounds.QuorumRounds.count

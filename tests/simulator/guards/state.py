@@ -1,4 +1,4 @@
-"""Guards of the state machine, and of those who wait for it."""
+"""Guards of the state machine, and of the writes and reads that wait for it."""
 
 from __future__ import annotations
 
@@ -22,8 +22,15 @@ from tests.simulator.guards.guard import Replacements, guard
 
 @guard("plain reads", 25)
 def withhold_what_may_be_older() -> Replacements:
-    """After a crash a node answers plain reads with less than it had shown: it does not know yet what is committed."""
+    """After a crash, plain reads show an older state than before, because the node doesn't know yet what is
+    committed."""
     yield RaftNode, "_is_as_new", lambda self: True
+
+
+def keep_session(machine: StateMachine, number: int, session: Session) -> None:
+    """Make this session the most recently used one."""
+    del machine.sessions[number]
+    machine.sessions[number] = machine._changes.sessions[number] = session
 
 
 @guard("6.3", 25)
@@ -35,7 +42,7 @@ def apply_a_batch_once() -> Replacements:
         if session is None:
             return Refusal.NO_SESSION
         results = [self._perform(operation) for operation in batch.operations]
-        self._keep_session(batch.session, Session(batch.sequence, index, ((batch.sequence, results),)))
+        keep_session(self, batch.session, Session(batch.sequence, index, ((batch.sequence, results),)))
         return results
 
     yield StateMachine, "_apply_batch", apply_batch
@@ -43,13 +50,13 @@ def apply_a_batch_once() -> Replacements:
 
 @guard("6.3", scenario=scenarios.a_batch_that_overtakes)
 def refuse_a_gap() -> Replacements:
-    """A batch overtakes an earlier one that was lost, which then counts as applied."""
+    """A batch is applied before an earlier one that is still missing, and the earlier one then counts as applied."""
 
     def apply_batch(self: StateMachine, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
         session = self.sessions.get(batch.session)
         if session is not None and batch.sequence > session.sequence + 1:
             replies = session.replies
-            self._keep_session(batch.session, Session(batch.sequence - 1, session.used, replies))
+            keep_session(self, batch.session, Session(batch.sequence - 1, session.used, replies))
         return original(self, index, batch)
 
     original = StateMachine._apply_batch
@@ -58,7 +65,7 @@ def refuse_a_gap() -> Replacements:
 
 @guard("E7", 25)
 def operations_never_raise() -> Replacements:
-    """One operation that raises ends every node, again and again."""
+    """One operation that raises an exception stops every node, again after each restart."""
 
     def perform(self: StateMachine, operation: cmd.Operation) -> cmd.Result:
         return module._PERFORM[type(operation)](self, operation)
@@ -68,7 +75,8 @@ def operations_never_raise() -> Replacements:
 
 @guard("promise 5", scenario=scenarios.a_node_of_other_settings)
 def apply_alike_or_stop() -> Replacements:
-    """What one machine alone raises while it applies becomes a result there: it goes on, and differs from then on."""
+    """If an operation fails on one machine only, the error becomes its result there, and the node continues with
+    another state."""
 
     def perform(self: StateMachine, operation: cmd.Operation) -> cmd.Result:
         try:
@@ -78,15 +86,15 @@ def apply_alike_or_stop() -> Replacements:
 
     original = StateMachine._perform
     yield StateMachine, "_perform", perform
-    yield DigestComparison, "tick", lambda self: None  # which would find the difference a second later
+    yield DigestComparison, "tick", lambda self: None  # it would find the difference a second later
 
 
 @guard("E13", 25)
 def tags_that_keep_their_meaning() -> Replacements:
-    """Operations are told apart by their place in a sorted list, and the release that a node restarts with has one more
-    of them: what was written before means something else."""
+    """Operations are identified by their position in a sorted list. After a restart, the node runs a release with one
+    more operation, and misreads older entries."""
     kinds = sorted(module._PERFORM, key=lambda kind: kind.__name__)
-    later: list[Any] = [kinds[0], None, *kinds[1:]]  # an `Append`
+    later: list[Any] = [kinds[0], None, *kinds[1:]]  # as if `Append` had been added
 
     def perform(self: StateMachine, operation: cmd.Operation) -> cmd.Result:
         kind = later[kinds.index(type(operation))] if self.__dict__.get("restarted") else type(operation)
@@ -109,11 +117,11 @@ def tags_that_keep_their_meaning() -> Replacements:
 
 @guard("promise 5", 25)
 def nothing_but_the_log_decides() -> Replacements:
-    """An apply that depends on something of this node's (here: whether it has restarted) makes nodes differ."""
+    """The state depends on something other than the log (here: on whether the node has restarted), so nodes differ."""
 
     def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes) -> int:
         if not self.items and self.revision > 20:
-            self._next_position = 1
+            self.next_position = 1
         return original(self, key, encoded, value)
 
     def load(self: StateMachine, *arguments: Any, **options: Any) -> None:
@@ -127,7 +135,7 @@ def nothing_but_the_log_decides() -> Replacements:
 
 @guard("E10", 25)
 def send_again_what_may_be_lost() -> Replacements:
-    """A command that was lost with its connection, or answered in a snapshot, is never asked about again."""
+    """A batch is never sent again if it was lost with a connection, or if a snapshot skipped its result."""
 
     def on_snapshot_installed(self: proposals.Proposals) -> None:
         self._snapshots += 1
@@ -144,7 +152,7 @@ def send_again_what_may_be_lost() -> Replacements:
 
 @guard("E11", 25)
 def refuse_only_what_was_not_sent() -> Replacements:
-    """A write that was sent is called not committed, and commits."""
+    """A write that was sent raises `NotCommitted`, but may still be applied."""
 
     def give_up(self: proposals.Proposals, write: proposals.Write) -> bool:
         original(self, write)
@@ -156,7 +164,7 @@ def refuse_only_what_was_not_sent() -> Replacements:
 
 @guard("promise 2", 25)
 def answer_when_applied_here() -> Replacements:
-    """A write is answered when it is applied on some node, the leader first: who wrote it may not read it yet."""
+    """A write is answered when any node has applied it, so its caller may not be able to read it yet."""
     everybody: list[proposals.Proposals] = []
 
     def init(self: proposals.Proposals, *arguments: Any) -> None:
@@ -178,7 +186,7 @@ def answer_when_applied_here() -> Replacements:
 
 @guard("6.3", 25)
 def answers_of_this_session_only() -> Replacements:
-    """A result is told under the wrong name: answers of another session count as this node's."""
+    """The results of another session are taken for those of this node."""
 
     def on_outcome(self: proposals.Proposals, outcome: Outcome) -> None:
         if isinstance(outcome, BatchApplied) and self._session is not None:

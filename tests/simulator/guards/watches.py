@@ -1,4 +1,4 @@
-"""Guards of those who watch."""
+"""Guards of watches."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import msgspec
 
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
-from replidict.node.watch_history import Cursor, Found, History, Waiter, Waiters
+from replidict.node.watch_history import Cursor, Found, History, Waiters
 from tests.simulator import watch_scenarios
 from tests.simulator.guards.guard import Replacements, guard
 
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def read_all_of_a_piece() -> Replacements:
-    """Of commands that were applied together only the first is told."""
+    """If several commands were applied together, a watcher gets only the first one."""
 
     def passed(self: Cursor, found: Found) -> None:
         original(self, found._replace(stop=1 << 30))
@@ -26,7 +26,7 @@ def read_all_of_a_piece() -> Replacements:
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def tell_what_was_told_no_more() -> Replacements:
-    """A watcher that has read a change reads it again."""
+    """A watcher gets the same change twice."""
 
     def look(self: Cursor, past: int, number: int, place: int) -> Found | None:
         return original(self, past - 1, number, max(place - 1, 0))
@@ -37,7 +37,7 @@ def tell_what_was_told_no_more() -> Replacements:
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def tell_commands_whole() -> Replacements:
-    """A command that changes several keys is told key by key."""
+    """A watcher gets a command that changes several keys one key at a time."""
 
     def look(self: Cursor, past: int, number: int, place: int) -> Found | None:
         found = original(self, past, number, place)
@@ -49,7 +49,7 @@ def tell_commands_whole() -> Replacements:
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def tell_in_the_order_of_the_log() -> Replacements:
-    """Commands that were applied together are told in another order."""
+    """A watcher gets commands that were applied together in the wrong order."""
 
     def take_told(self: StateMachine) -> list[KeyChange]:
         return sorted(original(self), key=lambda change: -change.revision)
@@ -60,7 +60,7 @@ def tell_in_the_order_of_the_log() -> Replacements:
 
 @guard("promise 10", 12)
 def begin_with_what_is_replayed() -> Replacements:
-    """A node that has restarted takes it that it knows the history from the beginning."""
+    """A node that has restarted claims to know the history from the beginning."""
 
     def init(self: History, *arguments: Any) -> None:
         original(self, *arguments)
@@ -72,7 +72,7 @@ def begin_with_what_is_replayed() -> Replacements:
 
 @guard("promise 10", 12)
 def begin_anew_after_a_snapshot() -> Replacements:
-    """What a snapshot jumps over is never told, and nobody says so."""
+    """A watcher misses the changes that a snapshot skips, and gets no `HistoryLost`."""
 
     def begin_anew(self: History) -> None:
         self.newest = self.announced = self._machine.revision
@@ -82,7 +82,7 @@ def begin_anew_after_a_snapshot() -> Replacements:
 
 @guard("promise 10", 12)
 def remember_what_was_dropped() -> Replacements:
-    """A change that has fallen out of the history looks as if there had been none."""
+    """A watcher misses changes that were dropped from the history, and gets no `HistoryLost`."""
 
     def drop_first(self: History) -> None:
         oldest = self.oldest
@@ -97,7 +97,7 @@ def remember_what_was_dropped() -> Replacements:
 def wake_who_waits() -> Replacements:
     """A watcher that has read everything is never woken again."""
 
-    def arm(self: Waiters, waiter: Waiter) -> None:
+    def arm(self: Waiters, waiter: Cursor) -> None:
         pass
 
     yield Waiters, "arm", arm
@@ -105,7 +105,7 @@ def wake_who_waits() -> Replacements:
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def the_value_before() -> Replacements:
-    """The previous value is the one that a command would have liked to find."""
+    """Changes lack the previous value."""
 
     def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes) -> int:
         revision = original(self, key, encoded, value)
