@@ -224,6 +224,7 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         ('{"a": ' + "[" * 99 + "]" * 99 + "}", "line 1: 'a': can't keep the part at .*: it is nested more than"),
         ("a: 1\nb: 2", "neither a JSON object nor TOML: .*line 1"),
         ('[{"a": 1}]', "it is a JSON list"),
+        ('\n// settings\n{"a": 1}', "line 2: '// settings' is a comment"),
         ('{"a": "' + "x" * 20_000 + '"}', "line 1: 'a': the value has 20,003 bytes, and the node takes 10,000"),
         (EXPORT % '{"key": "a", "value": 2}', "line 3: duplicate key 'a', first used on line 2"),
         (
@@ -304,6 +305,21 @@ def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
     assert node == {"a": "kept"}
 
 
+@pytest.mark.parametrize("kind", ["queue", "stream"])
+def test_an_import_replaces_no_job_and_no_entry_of_a_stream(node: Dict, kind: str) -> None:
+    """Numbers begin at 1 in every cluster, so an imported entry may have the key of another one. Then nothing is
+    imported. The same entry can be imported again, and a key that only looks like an entry gets its new value."""
+    node.queue("q/").put("here") if kind == "queue" else node.stream("q/").append("here")
+    node["user/0000000000000001"] = "old"
+    before = node.snapshot()
+    settings = {f"k{number}": number for number in range(BATCH)} | {"user/0000000000000001": "new"}
+    refused = run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "there"}).encode())
+    assert refused.exit_code == 1 and f"of the {kind} 'q/'" in refused.stderr and "--prefix" in refused.stderr
+    assert node == before
+    assert run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "here"}).encode()).exit_code == 0
+    assert node == before | settings
+
+
 class NoFive:
     """A codec of the program that can't encode every value."""
 
@@ -373,7 +389,7 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     assert out(node, "delete", "--prefix", "a/") == "2 keys removed\n"
     assert node == {"b": 3, 1: 4} and node.status().revision == revision + 1
     assert json.loads(out(node, "delete", "--prefix", "a/", "--json")) == {"done": True, "keys": 0}
-    for words in (["--prefix", ""], ["b", "--prefix", "b"], []):
+    for words in (["--prefix", ""], ["b", "--prefix", "b"], ["--prefix", "b", "--prefix", "c"], []):
         assert run(node, "delete", *words).exit_code == 2
     assert len(node) == 2
 

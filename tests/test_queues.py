@@ -115,6 +115,19 @@ def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict) -> 
     assert jobs.get(timeout=60).attempts == 2 and d["result"] == "changed meanwhile"
 
 
+@pytest.mark.parametrize("error", [TransactionConflict, ZeroDivisionError])
+def test_a_job_is_given_back_when_the_transaction_around_it_fails(d: Dict, error: type[Exception]) -> None:
+    """The job is free again at once, although the program still refers to it."""
+    jobs = d.queue("jobs/")
+    jobs.put("x")
+    with pytest.raises(error), d.transaction() as t:
+        with jobs.get() as job:
+            t["count"] = t.get("count", 0) + 1
+            job.done(t)
+        d["count" if error is TransactionConflict else "other"] = 1 // (error is TransactionConflict)
+    assert jobs.get(block=False).attempts == 2 and job.number == 1
+
+
 def test_a_job_ends_once(d: Dict) -> None:
     """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
     neither. Repeating the same call does nothing."""

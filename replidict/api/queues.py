@@ -94,17 +94,18 @@ class TakenJob(Unpicklable, Generic[Value]):
 
         - If `t` has committed, it has already removed the job.
         - If `t` has failed, this method gives the job back.
-        - If `t` is still open, the job will be removed when `t` commits. If `t` fails instead, the job is given back
-          once this object is garbage-collected.
+        - If `t` is still open, this method is called again when `t` has committed or failed.
         """
         if self._sent == GIVEN_BACK and self._transaction is None:
             failed = True  # the outcome of `give_back` may be unknown: the job must not be removed
-        removed_later = self._transaction is not None and not self._transaction._over
-        if failed or (self._transaction is not None and not removed_later and self._open):
+        t = self._transaction
+        if t is not None and not t._over and not failed:
+            t._afterwards.append(lambda: self._leave(failed=False))
+        elif failed or (t is not None and self._open):
             if self._open:
                 self._ended = GIVEN_BACK
             withdraw(self._held)
-        return not failed and not self._ended and self._transaction is None
+        return not failed and not self._ended and t is None
 
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""

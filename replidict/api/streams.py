@@ -150,8 +150,8 @@ class EntryReader(Reader[Entry[Value]], Generic[Value]):
             self.after = skipped_to
             return self._next()
         raise HistoryLost(
-            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The oldest one "
-            f"left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
+            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The next one "
+            f"that is left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
             oldest,
             last,
         )
@@ -288,8 +288,9 @@ class Stream(OpenStream[Value]):
         or on another node, pass the number of the last entry that you have handled as `after`.
 
         Args:
-            after: Start after the entry with this number. Pass 0 to start with the first entry, or None to start with
-                the next one that is appended.
+            after: Start after the entry with this number. Pass 0 to start with the oldest entry that is kept, or None
+                to start with the next one that reaches this node. After a restart, that includes the entries that the
+                node has missed, unless you call `wait_ready` first.
 
         Returns:
             A `Following`: an iterator over `Entry` objects, with the methods `next(timeout)` and `close()`. It is also

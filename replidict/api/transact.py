@@ -17,6 +17,7 @@ from replidict.api.transaction import (
     check_page,
     committing,
     conflict,
+    ended,
     has_writes,
 )
 from replidict.errors import TransactionConflict, brief
@@ -110,7 +111,7 @@ class Body:
     ) -> bool:
         # `GeneratorExit` is not an error of the body: the block was garbage-collected before it ended.
         if error is not None and not isinstance(error, GeneratorExit):
-            self._t._over = True
+            ended(self._t)
         if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.stale())):
             return False
         self.error = error

@@ -279,6 +279,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._reads = ReadSet(node.machine, options, prefix)
         self._own = OwnWrites()
         self._jobs: list[cmd.FinishJob] = []
+        self._afterwards: list[Callable[[], object]] = []  # called when the transaction has committed or failed
         self._cleared = False  # if there was nothing to remove, the commit checks that this is still so
         self._over = False
         self._revision: int | None = None
@@ -616,6 +617,13 @@ def finishing(t: Transaction[Any, Any], node: LocalNode, job: cmd.FinishJob) -> 
     t._jobs.append(job)
 
 
+def ended(t: Transaction[Any, Any]) -> None:
+    """Record that a transaction has committed or failed."""
+    t._over = True
+    while t._afterwards:
+        t._afterwards.pop()()
+
+
 def has_writes(t: Transaction[Any, Any]) -> bool:
     """Whether a transaction has anything to commit."""
     return bool(t._own or t._jobs or t._cleared)
@@ -640,13 +648,16 @@ def committing(
     transaction has read. Raises `TransactionConflict` if something that it read has changed, or any error that
     `Commit.steps` raises."""
     t._over = True
-    if t._reads.changed is not None or (has_writes(t) and t._reads.stale()):
-        raise conflict(t._reads.changed or [])
-    if not has_writes(t):
-        t._revision = t._reads.revision
-        return
-    before(t._reads.keys)
-    t._revision = yield from prepared(t).steps(seconds, fence)
+    try:
+        if t._reads.changed is not None or (has_writes(t) and t._reads.stale()):
+            raise conflict(t._reads.changed or [])
+        if has_writes(t):
+            before(t._reads.keys)
+            t._revision = yield from prepared(t).steps(seconds, fence)
+        else:
+            t._revision = t._reads.revision
+    finally:
+        ended(t)
 
 
 def check_page(prefix: object, after: object, limit: object) -> None:

@@ -198,10 +198,20 @@ def _member(name: str, data: bytes) -> dict[str, object]:
         return {name: None, "unshown": str(error)}
 
 
+def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> str | None:
+    """Refuse an option that was given twice. click would silently use the last value."""
+    if len(given) > 1:
+        raise click.BadParameter("give only one, and run the command again for the next")
+    return given[0] if given else None
+
+
 @click.command()
 @click.argument("key", type=utf8, required=False)
 @literal_key_option
-@click.option("--prefix", type=utf8, metavar="P", help="Remove all keys that begin with P, atomically.")
+@click.option(
+    "--prefix", type=utf8, multiple=True, callback=_once, metavar="P",
+    help="Remove all keys that begin with P, atomically.",
+)  # fmt: skip
 @as_json_option
 @asking
 def delete(client: Client, key: str | None, literal_key: bool, prefix: str | None, as_json: bool) -> None:

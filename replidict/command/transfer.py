@@ -43,6 +43,7 @@ from replidict.command.output import (
 from replidict.errors import MAX_INT_BITS, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.equality import place
+from replidict.machine.queues import prefix_in
 from replidict.protocol import client_messages as msg
 from replidict.threads import clock
 
@@ -216,6 +217,8 @@ def entries_of(file: IO[bytes]) -> Iterator[FileEntry]:
         with suppress(ValueError):
             if type(json.loads(text)) is list:
                 raise InvalidFile("it is a JSON list: write one object with keys and values, or one on each line")
+    if first.lstrip().startswith(("//", "/*")):
+        raise InvalidFile(f"{brief(first.strip())} is a comment, and JSON has none: remove it", number)
     return _objects(text) if text.lstrip().startswith("{") else _toml(text)
 
 
@@ -393,7 +396,7 @@ class Checked:
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.execute("PRAGMA journal_mode = OFF")
-        self._db.execute("CREATE TABLE entry(line INTEGER, hash INTEGER, key BLOB, value BLOB, ttl REAL)")
+        self._db.execute("CREATE TABLE entry(line INTEGER, hash INTEGER, key BLOB, value BLOB, ttl REAL, numbered)")
         self.count = 0
 
     def close(self) -> None:
@@ -405,9 +408,12 @@ class Checked:
         Raises `InvalidFile`."""
         self._db.execute("BEGIN")
         while some := [*islice(entries, ROWS)]:
-            encoded = [(entry, *_encoded(entry, prefix, limits)) for entry in some]
-            rows = [(entry.line, hash(place(key)), key, value, entry.ttl) for entry, key, value in encoded]
-            self._db.executemany("INSERT INTO entry VALUES (?, ?, ?, ?, ?)", rows)
+            rows = []
+            for entry in some:
+                key, value = _encoded(entry, prefix, limits)
+                where = place(key)
+                rows.append((entry.line, hash(where), key, value, entry.ttl, prefix_in(where) is not None))
+            self._db.executemany("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?)", rows)
             self.count += len(rows)
             yield
         self._db.execute("COMMIT")
@@ -426,9 +432,16 @@ class Checked:
 
     def batches(self) -> Iterator[list[msg.EncodedEntry]]:
         """Yield the entries in batches. Each batch is written by one command."""
+        return self._batches("")
+
+    def numbered(self) -> Iterator[list[msg.EncodedEntry]]:
+        """Yield the entries that may belong to a stream or a queue, in batches."""
+        return self._batches("WHERE numbered")
+
+    def _batches(self, where: str) -> Iterator[list[msg.EncodedEntry]]:
         batch: list[msg.EncodedEntry] = []
         size = 0
-        for row in self._db.execute("SELECT key, value, ttl FROM entry ORDER BY rowid"):
+        for row in self._db.execute(f"SELECT key, value, ttl FROM entry {where} ORDER BY rowid"):
             entry = msg.EncodedEntry(*row)
             length = len(entry.key) + len(entry.value or b"")
             if batch and (len(batch) == BATCH or size + length > BATCH_BYTES):
@@ -546,7 +559,8 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, as_json: 
     """Store what is in FILE: an export, or settings in JSON or TOML.
 
     FILE may be - for standard input. Nothing is written until the whole file has been
-    read and checked. Existing keys are overwritten.
+    read and checked. Existing keys are overwritten, but jobs and entries of streams are
+    not: a file that has other values for them is refused.
     """
     name = "standard input" if file == "-" else click.format_filename(file)
     if file == "-" and sys.stdin is None:
@@ -562,6 +576,8 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, as_json: 
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, told_if_interrupted(client):
+            for data in map(msg.encode_entries, checked.numbered()):
+                client.request(lambda i, t: msg.CheckEntriesRequest(i, t, data), msg.DoneAnswer)  # noqa: B023
             revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")

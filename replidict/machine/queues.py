@@ -51,6 +51,12 @@ def number_in(prefix: str, key: object) -> int | None:
     return int(digits) if digits[0] == "0" and digits.isascii() and digits.isdecimal() else None
 
 
+def prefix_in(key: object) -> str | None:
+    """Return the prefix of a key that has the form of an entry's key, or None for any other key."""
+    prefix = key[:-DIGITS] if type(key) is str else ""
+    return prefix if prefix and number_in(prefix, key) is not None else None
+
+
 LOST_AT_MOST = 2**20
 """After a restore or a recovery, numbers continue this far above the last known one."""
 

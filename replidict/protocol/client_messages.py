@@ -237,6 +237,14 @@ class GetLimitsRequest(_Request, frozen=True, tag=27):
     since = 3
 
 
+class CheckEntriesRequest(_Request, frozen=True, tag=28):
+    """Fail if one of these entries would replace another job or another entry of a stream. `entries` is as in
+    `SetManyRequest`. Answer: `DoneAnswer`."""
+
+    since = 3
+    entries: bytes
+
+
 Request = (
     GetRequest
     | SetRequest
@@ -262,6 +270,7 @@ Request = (
     | SetManyRequest
     | DeletePrefixRequest
     | GetLimitsRequest
+    | CheckEntriesRequest
 )
 
 

@@ -22,6 +22,7 @@ from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.equality import place
+from replidict.machine.queues import prefix_in
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
@@ -292,6 +293,8 @@ class RequestHandler:
                 self._cluster.hand_over(None if request.to is None else member_of(request.to), left)
             case msg.SupersedeRequest():
                 self._hear_of_successor(request)
+            case msg.CheckEntriesRequest():
+                self._check_entries(request, left)
             case _:
                 yield self._answer(request, left)
                 return
@@ -380,6 +383,19 @@ class RequestHandler:
         if data is None or isinstance(self._codec, FaithfulCodec):
             return data
         return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
+
+    def _check_entries(self, request: msg.CheckEntriesRequest, left: float) -> None:
+        make_current(self._node, left)
+        machine = self._node.machine
+        for entry in msg.decode_entries(request.entries):
+            key = decode_key(entry.key)
+            prefix, item = prefix_in(key), machine.find(key)
+            series = None if prefix is None else machine.coordination.queues.series.get(prefix)
+            if series is not None and item is not None and self._plain(entry.key, item.value) != entry.value:
+                raise ReplidictError(
+                    f"{key!r} would replace another entry of the {'queue' if series.jobs else 'stream'} {prefix!r}: "
+                    "import the file with --prefix, or delete the entries that are there. Nothing was changed"
+                )
 
     def _set_many(self, request: msg.SetManyRequest, left: float) -> Answer:
         entries = msg.decode_entries(request.entries)
