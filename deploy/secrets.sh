@@ -3,6 +3,11 @@
 # Makes what the nodes of a cluster trust each other by: an authority (ca.pem, ca.key), a certificate for each NAME, under
 # which the other nodes reach it (NAME.pem, NAME.key), and a token for HTTP (token). What is there already stays.
 set -eu
+fail() {
+    echo "$0: $1" >&2
+    exit 1
+}
+case "${1:--}" in -*) fail "usage: secrets.sh DIRECTORY NAME..." ;; esac
 umask 077
 mkdir -p "$1"
 cd "$1"
@@ -10,6 +15,7 @@ shift
 key="-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
 if [ ! -s ca.pem ]; then
+    [ ! -s ca.key ] || fail "ca.pem is missing beside ca.key: put it back, or move ca.key away to make a new authority"
     openssl req -x509 $key -days 3650 -subj "/CN=the authority of a replidict cluster" \
         -addext "keyUsage=critical,keyCertSign,cRLSign" -keyout ca.key -out ca.pem
 fi
@@ -22,5 +28,6 @@ for name; do
             -extfile "$name.extensions" -out "$name.pem"
         rm "$name.request" "$name.extensions"
     fi
+    [ -s "$name.key" ] || fail "$name.key is missing beside $name.pem: put it back, or move $name.pem away to make both"
 done
 [ -s token ] || openssl rand -hex 32 > token

@@ -259,6 +259,8 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
         problem = "it must end in a port from 1 to 65535"
     elif host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
+    elif "://" in host:
+        problem = "it is a URL: give the host and port of the node itself, not those of HTTP"
     elif "," in host:
         problem = "these are several, and one is wanted here"
     elif ":" in host:

@@ -118,8 +118,9 @@ class Status:
     """Seconds since the last complete background check, or None if there was none."""
 
     room_bytes: int | None = None
-    """How many bytes this node can still store on its disk. If the number is negative, the node refuses new values
-    (`DiskFull`), because it needs the remaining space for restarts, reads and deletions."""
+    """How many bytes this node can still store at once. That is about half of the free space on its disk, because
+    each value is written twice. At 0 or below, the node refuses new values (`DiskFull`), because it needs the remaining
+    space for restarts, reads and deletions."""
 
     entries_deleted: int = 0
     """How many log entries this node has deleted since it was opened because they conflicted with the leader's log

@@ -201,7 +201,7 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
         except ClosedError as error:
             caught.append(error)
 
-    monkeypatch.setattr(backups, "_see_to_room", lambda _, needed: None if needed else wait_a_little())
+    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else wait_a_little())
     thread = threading.Thread(target=make)
     thread.start()
     assert arrived.wait(30)
@@ -539,7 +539,7 @@ def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest
         gc.collect()
 
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
-    monkeypatch.setattr(backups, "_see_to_room", lambda _, needed: None if needed else collect())
+    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else collect())
     gc.disable()
     try:
         with warnings.catch_warnings(record=True) as caught:

@@ -102,6 +102,18 @@ def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
     assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
 
 
+@pytest.mark.parametrize("gone", ["ca.pem", "node.key"])
+def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
+    """secrets.sh never overwrites the authority's key, and doesn't report success for a certificate without its key."""
+    command = ["sh", str(DEPLOY / "secrets.sh"), str(tmp_path), "node"]
+    subprocess.run(command, check=True, capture_output=True)
+    (tmp_path / gone).unlink()
+    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
+    refused = subprocess.run(command, capture_output=True, text=True)
+    assert refused.returncode == 1 and f"{gone} is missing" in refused.stderr
+    assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
+
+
 def test_three_machines(tmp_path: Path) -> None:
     """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
     containers are replaced one by one, recovers when all restart with new addresses, and loses no write."""

@@ -23,6 +23,7 @@ from replidict.http import limits, server
 from replidict.http.app import asgi
 from replidict.http.problems import PROBLEMS, Problem
 from replidict.http.server import HttpServer, check_protected, listening, token_of
+from replidict.logging_thread import LogThrottle
 from tests.clusters import Dict, free_addresses, open_member, wait_until
 from tests.http_support import path_of
 
@@ -347,9 +348,12 @@ def test_what_is_no_http(opened: tuple[Dict, int]) -> None:
     assert d == {}
 
 
-def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]) -> None:
+def test_too_many_connections(
+    monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int], caplog: pytest.LogCaptureFixture
+) -> None:
     """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
-    affected."""
+    affected, and the log says why."""
+    monkeypatch.setattr(server, "_log_throttle", LogThrottle("HTTP"))
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
     monkeypatch.setattr(server, "TURNED_AWAY", 2)
     _, port = opened
@@ -363,6 +367,7 @@ def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dic
             client.send(GET)
             assert client.problem() == "key-absent"
     wait_until(lambda: _served(port), "there is room again")
+    wait_until(lambda: "refused, because 5 are connected" in caplog.text, "it is logged")
 
 
 def _served(port: int) -> bool:

@@ -20,9 +20,8 @@ from replidict.protocol.peer_messages import (
     RemoveMember,
     TransferTo,
 )
-from replidict.raft.reconfiguration import MAX_PROMOTION_LAG
 from replidict.raft.state import Configurations, MemberSet
-from tests.raft_parts import Parts, a_node, address
+from tests.raft_parts import TIMEOUT, Parts, a_node, address
 
 
 def members(index: int, voters: str, learners: str = "") -> MemberSet:
@@ -143,29 +142,45 @@ def test_a_majority_stays_within_reach(voters: str, away: str, change: RemoveMem
 
 
 @pytest.mark.parametrize(
-    ("voter", "behind", "heard", "promoted"),
+    ("voter", "behind", "heard", "rounds", "promoted"),
     [
-        (True, MAX_PROMOTION_LAG, True, True),
-        (True, MAX_PROMOTION_LAG + 1, True, False),
-        (True, 0, False, False),
-        (False, 0, True, False),  # a node that joined with voter=False is never promoted
+        (True, 0, True, [0.9], True),
+        (True, 1, True, [0.9], False),  # one entry may be large, and the connection slow
+        (True, 0, True, [1.1, 1.1], False),  # it is slower than the writers
+        (True, 0, True, [5.0, 1.1, 0.9], True),
+        (True, 0, False, [0.9], False),
+        (False, 0, True, [0.9], False),  # a node that joined with voter=False is never promoted
     ],
 )
-def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, promoted: bool) -> None:
-    """The leader promotes a learner that is connected and has nearly all committed entries (4.2.1)."""
-    with a_leader() as a:
-        ask(a, AddMember("d:1", voter))
-        for _ in range(2 * MAX_PROMOTION_LAG):
-            a.log.append(cmd.NO_OP)
+def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds: list[float], promoted: bool) -> None:
+    """The leader promotes a connected learner once it has stored, within one election timeout, all entries that were
+    committed when that time began (4.2.1). `rounds` says how many election timeouts it takes each time, while others
+    write."""
+
+    def commit() -> int:
+        a.log.append(cmd.NO_OP)
         a.outbox.commit_and_send()
         a.acknowledge(b=a.state.log.last_index)
         a.replication.advance_commit_index()
         a.state.last_applied = a.state.commit_index
-        d = a.peer("d")
-        d.connected, d.heard_at = heard, a.now
-        a.replication.rounds.answer(d, 1)
-        a.acknowledge(d=a.state.commit_index - behind)
+        return a.state.commit_index
+
+    def hear() -> None:
+        for peer in a.state.peers.values():
+            peer.heard_at = a.now
         a.reconfiguration.tick()
+
+    with a_leader() as a:
+        ask(a, AddMember("d:1", voter))
+        committed = commit()
+        a.peer("d").connected = heard
+        a.replication.rounds.answer(a.peer("d"), 1)
+        hear()
+        for timeouts in rounds:
+            a.now += timeouts * TIMEOUT
+            a.acknowledge(d=committed - behind)
+            committed = commit()
+            hear()
         assert ("d:1" in a.state.members.voters) == promoted
 
 

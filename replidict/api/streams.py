@@ -150,8 +150,8 @@ class EntryReader(Reader[Entry[Value]], Generic[Value]):
             self.after = skipped_to
             return self._next()
         raise HistoryLost(
-            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The next one "
-            f"that is left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
+            f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The next one that is "
+            f"left is {oldest}: continue with follow(after={oldest - 1}), or keep more with stream(..., keep=...)",
             oldest,
             last,
         )

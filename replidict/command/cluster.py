@@ -72,8 +72,13 @@ def status(client: Client, as_json: bool) -> None:
         *([("", f"{found.differing} other members have a different one")] if found.differing else []),
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
         ("log", f"{found.log_entries} entries, {size(found.log_bytes)}"),
+        *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("certificate", f"expires on {moment(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip
+
+
+def _room(count: int) -> str:
+    return size(count) if count > 0 else "none: the disk is full. Delete keys, or make room on it"
 
 
 # -- members ----------------------------------------------------------------------------------------------------------

@@ -122,6 +122,8 @@ ACCEPTS_AT_ONCE = 16
 limits."""
 CHECK_SECONDS = 1.0
 
+_log_throttle = LogThrottle("HTTP")
+
 
 class LimitedConnection(H11Protocol):
     """uvicorn's HTTP connection, with limits."""
@@ -141,9 +143,13 @@ class LimitedConnection(H11Protocol):
         super().connection_made(transport)
         self._since = self.loop.time()
         self._look_again()
+        if len(self.connections) <= MAX_CONNECTIONS:
+            return
+        why = f"new clients are refused, because {MAX_CONNECTIONS} are connected: check them, and `ulimit -n`"
+        _log_throttle.log("connections", clock(), why)
         if len(self.connections) > MAX_CONNECTIONS + TURNED_AWAY:
             transport.abort()
-        elif len(self.connections) > MAX_CONNECTIONS:
+        else:
             self._refuse(Problem("busy", "too many connections to this node"))
 
     @override
@@ -359,13 +365,11 @@ class _Server(uvicorn.Server):
 
     @override
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        log_throttle = LogThrottle("HTTP")
-
         def report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
             """Handle an error that asyncio reports. If connections can't be accepted, there may be thousands of errors
             per second, so only a few of them are logged."""
             if isinstance(error := context.get("exception"), OSError) and "accept" in context["message"]:
-                log_throttle.log("accept", clock(), f"can't accept connections: {error.strerror}")
+                _log_throttle.log("accept", clock(), f"can't accept connections: {error.strerror}")
             else:
                 loop.default_exception_handler(context)
 

@@ -133,7 +133,7 @@ class Backups:
         synced = 0
         if on_own_disk:
             with self._reading(), closing(self._connect()) as db:
-                _see_to_room(directory, used_bytes(db))
+                _check_room(directory, used_bytes(db))
 
         def look_up() -> None:
             nonlocal synced
@@ -144,7 +144,7 @@ class Backups:
                 synced = written
                 sync(temporary)
             if on_own_disk:
-                _see_to_room(directory, 0)
+                _check_room(directory, 0)
 
         return look_up
 
@@ -196,12 +196,13 @@ def not_made(target: Path, error: BaseException) -> ReplidictError:
     return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
 
 
-def _see_to_room(directory: Path, needed: int) -> None:
+def _check_room(directory: Path, needed: int) -> None:
     free = shutil.disk_usage(directory).free
     if free < needed + ROOM:
         raise OSError(
             errno.ENOSPC,
-            f"{free >> 20} MiB are free, it takes {needed >> 20} MiB, and the node needs {ROOM >> 20} MiB to continue",
+            f"{free >> 20} MiB are free, it takes {needed >> 20} MiB, and the node needs {ROOM >> 20} MiB to continue. "
+            "Make room on the node's disk, or save the entries with `replidict export`, which needs none",
         )
 
 

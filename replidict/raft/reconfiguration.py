@@ -96,7 +96,9 @@ class LeadershipTransfer:
 # 1. The leader appends a new configuration only after it has committed the previous one, and also an entry of its own
 #    term (4.1, with the correction of July 2015). So two configurations that are in force at the same time differ by at
 #    most one voter, and their majorities overlap.
-# 2. A new node starts as a learner, which has no vote. The leader makes it a voter once it has caught up (4.2.1).
+# 2. A new node starts as a learner, which has no vote. It catches up in rounds: a round ends when the learner has all
+#    entries that were committed when the round began. After a round that took less than an election timeout, the leader
+#    makes it a voter (4.2.1). The number of missing entries would say little, because entries may be large.
 # 3. A leader doesn't remove itself. It transfers leadership, and the next leader removes it (4.2.2).
 # 4. The leader refuses a removal that would leave no connected majority, unless the removal is forced. After a forced
 #    removal, nothing can be committed until enough voters are back.
@@ -106,9 +108,6 @@ class LeadershipTransfer:
 
 
 logger = Logger(__name__)
-
-MAX_PROMOTION_LAG = 256
-"""How many entries a learner may lag behind the commit index when it is promoted."""
 
 Answer = Callable[[Verdict, str], None]
 
@@ -319,13 +318,21 @@ class Reconfiguration:
     def _promote(self) -> None:
         state, members = self._state, self._state.members
         for address in sorted(members.promotable & self._near()):
-            peer, voters = state.peers[address], members.voters | {address}
-            caught_up = peer.match_index and peer.match_index + MAX_PROMOTION_LAG >= state.commit_index
-            if caught_up and peer.snapshot_sending is None:
+            voters = members.voters | {address}
+            if self._has_caught_up(state.peers[address]):
                 if not self._missing(voters) and self._not_now() is None:
                     logger.info("%s: %s has caught up, and becomes a voter", state.address, address)
                     self._append(replace(members, voters=voters, learners=members.learners - {address}))
                 return
+
+    def _has_caught_up(self, peer: Peer) -> bool:
+        """Whether a learner has finished a round quickly enough (rule 2). If it was too slow, the next round begins."""
+        state = self._state
+        now = state.clock()
+        index, began = peer.catching_up
+        if peer.match_index >= index and now - began >= state.options.election_timeout:
+            index, began = peer.catching_up = state.commit_index, now
+        return peer.match_index >= max(index, 1) and peer.snapshot_sending is None
 
     def settle(self) -> None:
         """Answer the requests whose outcome is now known."""

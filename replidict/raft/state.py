@@ -60,6 +60,7 @@ class Peer:
         self.commit_due = float("inf")  # the time on this node's clock at which to send the peer the commit index
         self.wants_commit = 0  # a caller on the peer is waiting for this index to be committed
         self.commit_sent = 0  # the last commit index sent to the peer
+        self.catching_up = (0, float("-inf"))  # a learner's round: the index that ends it, and when it began
         self.disk_full = False
         self.digest: DigestAt | None = None  # the last digest that the peer reported
         self.snapshot_sending: str | None = None

@@ -393,7 +393,8 @@ class WireSession:
         self.is_client = not caller.address
         if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
             self._refuse("cluster", f"{it} belongs to another cluster than {me.address or 'this client'}: check "
-                         "address= and peers= of both, and that neither runs on a copied directory")  # fmt: skip
+                         "address= and peers= of both, and that neither runs on a copied directory. Only the first "
+                         "start reads peers=: to correct it on a node without data, empty its directory")  # fmt: skip
         if hello.address == me.address:
             self._refuse("address", f"two nodes go by the address {it}: give each its own address=")
         if self.is_client:
