@@ -71,14 +71,14 @@ class Latch:
 
     def __init__(self) -> None:
         self.is_set = False
-        self._waiting: deque[Lock] = deque()  # one for each waiting thread, released by `set`
+        self._waiting: list[Lock] = []  # one for each waiting thread, released by `set`
 
     def set(self) -> None:
         """Set the flag and wake all waiting threads. Idempotent."""
         self.is_set = True  # set this first, so that threads that call `wait` from now on return at once
         while True:
             try:
-                self._waiting.popleft().release()
+                self._waiting.pop(0).release()
             except IndexError:
                 return
 
@@ -104,7 +104,7 @@ class SetOnce(threading.Event):
     """A `threading.Event` that can't be cleared. It uses a `Latch`, so signal handlers can set it and wait for it."""
 
     def __init__(self) -> None:
-        super().__init__()
+        # Don't call `Event.__init__`: it takes a long time to create a `Condition`, which no method here uses.
         self._latch = Latch()
 
     def is_set(self) -> bool:

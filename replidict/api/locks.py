@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import weakref
 from collections.abc import Callable, Generator
 from typing import Any
 
@@ -49,8 +48,7 @@ class Held(Unpicklable):
         """The dict `d` is kept open until the lock is released."""
         self._node, self._request = node, request
         self._dict: object = d
-        # Release the lock if the program drops this object without releasing it.
-        weakref.finalize(self, node.locks.forgotten.append, request).atexit = False
+        node.locks.release_with(self, request)
 
     @property
     def name(self) -> str:

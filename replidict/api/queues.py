@@ -12,7 +12,7 @@ from replidict.api.streams import Value, adopting, entries_of, prefix_of
 from replidict.api.transaction import Transaction, finishing
 from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key, value_of
+from replidict.machine.codec import value_of
 from replidict.node.arguments import encoded_value, seconds_of, ttl_of
 from replidict.node.calls import Prepared, Steps, rounded
 from replidict.node.coordination import JOB, JobRequest, Wanted, milliseconds
@@ -46,7 +46,7 @@ class TakenJob(Unpicklable, Generic[Value]):
         self._transaction: Transaction[Any, Any] | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
-            self._value = value_of(d._decode, self._job.key, self._job.value)
+            self._value = value_of(d._decode, self._job.key, self._job.item.value)
         except BaseException:
             withdraw(held)
             raise
@@ -83,7 +83,7 @@ class TakenJob(Unpicklable, Generic[Value]):
         if not isinstance(t, Transaction):
             raise TypeError(f"{brief(t)} is not a transaction: use `with d.transaction() as t: ... job.done(t)`")
         self._check()
-        finishing(t, self._held._node, cmd.FinishJob(encode_key(self._job.key), self._request.number))
+        finishing(t, self._held._node, cmd.FinishJob(self._job.item.key, self._request.number))
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, t
 
     def _leave(self, failed: bool) -> bool:
@@ -144,7 +144,7 @@ class TakenJob(Unpicklable, Generic[Value]):
             raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now")
 
     def _done(self, seconds: float) -> Steps[None]:
-        return self._ending(cmd.FinishJob(encode_key(self._job.key), self._request.number), seconds, FINISHED)
+        return self._ending(cmd.FinishJob(self._job.item.key, self._request.number), seconds, FINISHED)
 
     def _give_back(self, delay: float, seconds: float) -> Steps[None]:
         rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
@@ -334,7 +334,9 @@ class Queue(OpenQueue[Value]):
         """
         d, node = self._dict, self._dict._host.node
         wait, seconds = patience_for(block, timeout, d._timeout)
-        d._run(adopting(node, self._prefix, True, d._timeout if seconds is None else min(seconds + 1.0, d._timeout)))
+        if self._prefix not in node.machine.coordination.queues.series:  # `adopting` checks that, too, but more slowly
+            within = d._timeout if seconds is None else min(seconds + 1.0, d._timeout)
+            d._run(adopting(node, self._prefix, True, within))
         held = obtain(node, d, self._wanted, seconds, wait=wait)
         if held is None:
             raise nothing_taken(node, self._prefix, seconds)

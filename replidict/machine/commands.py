@@ -159,8 +159,8 @@ class PutJob(_Operation, frozen=True, tag=45):
 
 
 class TakeJob(_Operation, frozen=True, tag=46):
-    """Request the first free job of a queue, and renew the lease. The requesting process chooses the number `request`
-    at random.
+    """Request the first free job of a queue. The requesting process chooses the number `request` at random. Unlike
+    `Acquire`, this does not renew the lease, so that taking a job needs no `Tick`.
 
     Returns True if the request got a job. If no job is free, returns None if the request now waits for one, or False if
     `wait` is False.
@@ -336,19 +336,7 @@ Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 colon and the error's text."""
 
 _OF_TIME = frozenset(
-    {
-        Transact,
-        Expiring,
-        Fenced,
-        Expire,
-        OpenLease,
-        RenewLeases,
-        Acquire,
-        PutJob,
-        TakeJob,
-        GiveBackJob,
-        IncrementExpiring,
-    }
+    {Transact, Expiring, Fenced, Expire, OpenLease, RenewLeases, Acquire, PutJob, GiveBackJob, IncrementExpiring}
 )
 
 

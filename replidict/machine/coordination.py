@@ -79,14 +79,13 @@ class _LockRow(msgspec.Struct, array_like=True):
 class LockTable:
     """All locks that are held or waited for, by name."""
 
-    def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
-        """`dirty` collects the names of changed rows."""
+    def __init__(self, clock: ClusterClock, dirty: set[str], requests: list[int]) -> None:
+        """`dirty` collects the names of changed rows, and `requests` the requests that are granted or end."""
         self.by_name: dict[str, LockRecord] = {}
         self.token = 0
         """The largest token so far."""
         self._of_lease: dict[int, dict[int, str]] = {}  # `_of_lease[lease][request]` is the name of the lock
-        self._clock = clock
-        self._dirty = dirty
+        self._clock, self._dirty, self._requests = clock, dirty, requests
 
     def acquire(self, name: str, ticket: Ticket, permits: int, wait: bool) -> int | bool | None:
         """Grant a lock, or queue the request. Returns the token if the lock is granted. Otherwise returns None if the
@@ -148,6 +147,7 @@ class LockTable:
     def _leave(self, lock: LockRecord, request: int) -> None:
         ticket = lock.holders.pop(request, None) or lock.queue.pop(request)
         del self._of_lease[ticket.lease][request]
+        self._requests.append(request)
 
     def _settle(self, name: str, lock: LockRecord) -> None:
         while (ticket := lock.next()) is not None:
@@ -155,6 +155,7 @@ class LockTable:
             self._dirty.add("token")
             ticket.token, ticket.since = self.token, self._clock.now
             lock.holders[ticket.request] = ticket
+            self._requests.append(ticket.request)
         if not lock.holders:
             del self.by_name[name]
         self._dirty.add(f"lock:{name}")
@@ -213,6 +214,8 @@ class CoordinationState:
         self._remove = remove
         self.dirty: set[str] = set()
         """The names of the rows that have changed since the state machine last took the changes."""
+        self.requests: list[int] = []
+        """The requests for locks and jobs that were granted or have ended since then."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
         self.load({}, dict)
@@ -269,9 +272,7 @@ class CoordinationState:
         """Apply `TakeJob`."""
         self.leases.check_open(op.lease)
         self.queues.begin(op.prefix, jobs=True)
-        result = self.queues.take(op.prefix, op.request, op.lease, op.wait)
-        self.leases.renew(op.lease)
-        return result
+        return self.queues.take(op.prefix, op.request, op.lease, op.wait)
 
     def forget_keys(self, positions: Iterable[int]) -> None:
         """Forget the expiry and the jobs of keys that were removed."""
@@ -306,9 +307,10 @@ class CoordinationState:
         """Replace everything with the content of these rows. `keys` returns a mapping from positions in
         the insertion order to the dict's keys."""
         self.dirty.clear()
+        self.requests.clear()
         clock = ClusterClock()
-        leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty)
-        queues = QueueTable(clock, self.dirty)
+        leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty, self.requests)
+        queues = QueueTable(clock, self.dirty, self.requests)
         if "clock" in rows:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0

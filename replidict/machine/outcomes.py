@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -143,6 +143,8 @@ class Changes(msgspec.Struct):
     `StateMachine.kept`)."""
     kept_count: int = 0
     """The number of named rows afterwards."""
+    requests: Sequence[int] = ()
+    """The requests for locks and jobs that were granted or have ended. `absorb` leaves them out."""
     cleared: bool = False
     """Whether all keys were removed before the changes in `rows`."""
     bytes: int = 0

@@ -98,7 +98,7 @@ class Series(NamedTuple):
         """Return the series as it is once the entry `number` has been appended, and the numbers of the oldest entries,
         which must be removed so that only `keep` entries remain. If `keep` is None, all entries remain."""
         if keep is None:
-            return self._replace(last=number), []
+            return Series(number, self.oldest, self.jobs, self.gaps), []
         oldest, gaps, beyond = self.oldest, self.gaps, list[int]()
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
         while count > keep:
@@ -147,14 +147,14 @@ class QueueTable:
     """All streams and queues, with their jobs and the requests that wait for a job. A job is identified by the position
     of its key in the dict's insertion order."""
 
-    def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
-        """`dirty` collects the names of changed rows."""
+    def __init__(self, clock: ClusterClock, dirty: set[str], requests: list[int]) -> None:
+        """`dirty` collects the names of changed rows, and `requests` the requests that stop waiting or lose a job."""
         self.series: dict[str, Series] = {}
         self.jobs: dict[int, JobRecord] = {}
         self.held: dict[int, int] = {}
         """Maps each request that holds a job to the position of that job."""
         self.waiting: dict[int, Waiting] = {}
-        self._clock, self._dirty = clock, dirty
+        self._clock, self._dirty, self._requests = clock, dirty, requests
         self._free: dict[str, list[tuple[int, int, int]]] = {}  # heaps of (priority, number, position)
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
         self._counts: dict[str, int] = {}
@@ -338,6 +338,7 @@ class QueueTable:
         if not line:
             del self._lines[waited.prefix]
         del self._of_lease[waited.lease][request]
+        self._requests.append(request)
         self._dirty.add(f"waiting:{request}")
         return waited
 
@@ -345,6 +346,7 @@ class QueueTable:
         """Take a job away from its worker."""
         del self.held[request]
         del self._of_lease[job.lease][request]
+        self._requests.append(request)
         job.request = job.lease = 0
 
     # -- rows ---------------------------------------------------------------------------------------------------------

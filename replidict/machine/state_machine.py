@@ -46,6 +46,9 @@ from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
 
+_OF_SERIES = frozenset({cmd.Append, cmd.PutJob, cmd.TakeJob, cmd.FinishJob})
+"""Operations that add no key which a stream or queue would have to adopt."""
+
 
 class StateMachine(KeyMap):
     """The map, its revision, the open sessions, and the cluster's feature level."""
@@ -106,6 +109,8 @@ class StateMachine(KeyMap):
         if self.coordination.dirty:
             taken.kept.update(self.coordination.changed_rows)
             self.coordination.dirty.clear()
+            taken.requests = self.coordination.requests.copy()
+            self.coordination.requests.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.kept)
         for name, data in taken.kept.items():
@@ -209,7 +214,7 @@ class StateMachine(KeyMap):
         done = len(rows)
         together = self._put_all(operations) or transact_all(self, operations) if len(operations) > 1 else None
         results = together or [*map(self._perform, operations)]
-        if self.coordination.queues.series:
+        if self.coordination.queues.series and not _OF_SERIES.issuperset(map(type, operations)):
             self._adopt_new(self._changes.rows[done:] if rows is self._changes.rows else self._changes.rows)
         unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
         session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
@@ -386,7 +391,7 @@ class StateMachine(KeyMap):
         number, key = self._next(op.prefix, series)
         self._store(key, encode_key(key), op.value)
         queues = self.coordination.queues
-        queues.note(op.prefix, series._replace(last=number))
+        queues.note(op.prefix, series.with_last(number, None)[0])
         queues.add(op.prefix, number, self.items[key].position, op.priority, op.rest_ms)
         return number
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import socket
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
 from math import ceil
 from typing import Any, NamedTuple, TypeAlias
 
+import msgspec
 from typing_extensions import override
 
 from replidict.errors import (
@@ -25,6 +27,7 @@ from replidict.errors import (
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.key_map import pause
+from replidict.machine.outcomes import Item
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.proposals import Consensus, Proposals, Write, result_of
@@ -106,8 +109,7 @@ class HeldLeases:
         self.due = float("inf")
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
-        """Set by any thread that adds a user to an existing lease. If the lease had no users before, it may need to be
-        renewed now."""
+        """Set by any thread that adds a user to a lease which must be renewed before `due`."""
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -160,7 +162,8 @@ class HeldLeases:
         if lease is not None and (lease.users or self._engine.clock() < lease.counts_from + REUSE_BEFORE * ttl):
             lease.users[number] = tell
             if not lease.lost.is_set() or lease.users.pop(number, None) is None:
-                self.changed = True
+                if self.due > lease.renewal:  # check after adding the user: `step` resets `due` before it looks
+                    self.changed = True
                 return lease
         lease, _ = self.ask(ttl, users={number: tell})
         self._shared[ttl] = lease
@@ -341,13 +344,11 @@ def milliseconds(seconds: float) -> int:
 # 2. Withdrawing a request removes it from the queue, or releases the lock if it has been granted in the meantime. The
 #    command for this is repeated until it is applied. When a process dies, its requests end with its lease.
 # 3. A lock is held only as long as its lease. A lost lock stays lost.
-# 4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`. Only the
-#    node's thread uses `_by_row`, the index of requests. Other threads put the requests to add or remove into the queue
-#    `_changed`.
+# 4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`.
 # 5. `release` first submits the command that releases the lock, and then removes the request from the dict. If Ctrl-C
 #    interrupts it between these two steps, the program can call `release` again: a second command has no effect. If the
-#    program doesn't call it again, `step` releases the lock once the request is in `forgotten`. `LockRequest.releases`
-#    shows whether a lock that is no longer held was released or lost.
+#    program doesn't call it again, `step` releases the lock once the `Held` is garbage-collected.
+#    `LockRequest.releases` shows whether a lock that is no longer held was released or lost.
 
 
 logger = Logger(__name__)
@@ -373,11 +374,19 @@ class RequestState(Enum):
     OVER = "not in line, and does not hold"
 
 
+class _Owner(weakref.ref[object]):
+    """A weak reference to the object through which the program holds a lock. `number` is that of the request."""
+
+    __slots__ = ("number",)
+    number: int
+
+
 class LockRequest:
     """One request for a lock. `woken` is called, usually by the node's thread, when the request has been answered, and
     whenever its state changes later."""
 
     lease: HeldLease
+    owner: _Owner | None = None
     what = "lock"
     """What is requested, for error texts and the log."""
     taken = "it was taken away with break_lock"
@@ -392,8 +401,8 @@ class LockRequest:
         self.why = ""
         self.error: ReplidictError | None = None
         """The error that ended the request, or None if the request may be retried."""
-        self.on_lost: deque[Callable[[], object]] = deque()
-        self.releases: deque[Write] = deque()
+        self.on_lost: list[Callable[[], object]] = []
+        self.releases: list[Write] = []
         """The releases that this process has sent. There can be two, for instance if a signal handler interrupts
         `release` and calls it again."""
 
@@ -401,11 +410,6 @@ class LockRequest:
     def state(self) -> RequestState:
         """The state of the request, as this process sees it."""
         return RequestState.OVER if self.over else self.answer
-
-    @property
-    def rows(self) -> list[str]:
-        """The named rows of the state machine that change when the request is granted or lost."""
-        return [f"lock:{self.name}"]
 
     def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
@@ -430,13 +434,12 @@ JOB = -1
 """In a request for a job, `Wanted.permits` has this value, and `Wanted.name` is the prefix of the queue."""
 
 
-class GivenJob(NamedTuple):
+class GivenJob(msgspec.Struct, frozen=True):
     """A job, as it was when its request was granted."""
 
-    position: int
     number: int
     key: str
-    value: bytes
+    item: Item
     attempts: int
 
 
@@ -452,12 +455,6 @@ class JobRequest(LockRequest):
     """The job, once the request is granted."""
     seen = False
     """Set when the program gets the job."""
-
-    @property
-    @override
-    def rows(self) -> list[str]:
-        waiting = f"waiting:{self.number}"
-        return [waiting] if self.job is None else [waiting, f"job:{self.job.position}"]
 
     @override
     def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
@@ -476,7 +473,7 @@ class JobRequest(LockRequest):
         if self.job is None:
             job = queues.jobs[position]
             key = key_of(job.prefix, job.number)
-            self.job = GivenJob(position, job.number, key, machine.items[key].value, job.attempts)
+            self.job = GivenJob(job.number, key, machine.items[key], job.attempts)
         return self.number, False
 
 
@@ -492,11 +489,8 @@ class LockRequests:
     def __init__(self, engine: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
         self._engine, self._machine, self._proposals, self._leases = engine, machine, proposals, leases
         self._requests: dict[int, LockRequest] = {}
-        self._by_row: dict[str, dict[int, LockRequest]] = {}
-        self._changed: deque[LockRequest] = deque()  # requests to add to the index, or to remove from it
-        self.forgotten: deque[LockRequest] = deque()
-        """Granted requests that the program no longer refers to. Any thread may append to this, even in a signal
-        handler."""
+        self.dropped: deque[_Owner] = deque()
+        """The owners that were garbage-collected before their locks were released."""
         self.lines: dict[str, Any] = {}
         """Maps the name of each lock to a `Line`: the transactions of this process that use the lock or are waiting for
         it (see `api.transact`)."""
@@ -514,7 +508,6 @@ class LockRequests:
         """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
         error that stopped it."""
         self._requests[request.number] = request
-        self._changed.append(request)
         request.lease = self._leases.for_lock(wanted.ttl, request.number, lambda why: self._lose(request, why))
         sent = self._engine.clock()
         operation, size = request.asking(wanted, wait, self.holder)
@@ -551,6 +544,12 @@ class LockRequests:
         self._proposals.submit(write)
         self.forget(request)
         return write
+
+    def release_with(self, owner: object, request: LockRequest) -> None:
+        """Release a lock if the program drops `owner` without releasing it."""
+        # Unlike a finalizer, this callback runs no Python code, so Ctrl-C can't interrupt it.
+        reference = _Owner(owner, self.dropped.append)
+        reference.number, request.owner = request.number, reference
 
     def log_unreleased(self, request: LockRequest) -> None:
         """Log that a release was not applied in time."""
@@ -601,8 +600,7 @@ class LockRequests:
         if lost is not None:
             request.why = lost
             request.lost.set()
-        request.over = True
-        self._changed.append(request)
+        request.over, request.owner = True, None
         # There is no lease yet if `ask` was interrupted.
         self._leases.drop_user(getattr(request, "lease", None), request.number)
         return True
@@ -635,9 +633,9 @@ class LockRequests:
 
     def step(self) -> None:
         """Release locks whose `Held` was garbage-collected, and log a warning: the program may still rely on them."""
-        while self.forgotten:
-            request = self.forgotten.popleft()
-            if request.number in self._requests:
+        while self.dropped:
+            request = self._requests.get(self.dropped.popleft().number)
+            if request is not None:
                 logger.warning(
                     "the %s %r was released, because nothing refers to it any more: keep the object that acquired it "
                     "until it is released, or use `with`",
@@ -645,22 +643,9 @@ class LockRequests:
                     request.name,
                 )
                 self.withdraw(request)
-        self._settle()
-
-    def _settle(self) -> None:
-        """Add new requests to the index, and remove those that have ended."""
-        while self._changed:
-            request = self._changed.popleft()
-            for row in request.rows:
-                requests = self._by_row.setdefault(row, {})
-                if request.over:
-                    requests.pop(request.number, None)
-                else:
-                    requests[request.number] = request
-                if not requests:
-                    del self._by_row[row]
 
     def _answered(self, request: LockRequest, write: Write, sent: float) -> None:
+        write.done = _nothing  # breaks a reference cycle
         if request.state is not RequestState.ASKED:
             return  # the caller has given up
         try:
@@ -675,7 +660,8 @@ class LockRequests:
             self.forget(request)
             request.woken()
             return
-        self._leases.acknowledged(request.lease, sent)
+        if type(write.operation) is cmd.Acquire:
+            self._leases.acknowledged(request.lease, sent)
         if result is False:
             request.answer = RequestState.REFUSED
         elif result is None:
@@ -686,27 +672,26 @@ class LockRequests:
         self._compare(request)  # a snapshot that was installed in the meantime may be newer than the answer
         request.woken()
 
-    def on_rows_changed(self, names: Iterable[str]) -> None:
-        """Check the requests for locks and jobs whose rows have changed. `names` are the names of all changed rows."""
+    def on_requests_changed(self, numbers: Iterable[int]) -> None:
+        """Check these requests, if they are this process's own. The cluster has granted or ended them."""
         if self._requests:
-            self._settle()
-            for name in names:
-                for request in list(self._by_row.get(name, {}).values()):
+            for request in map(self._requests.get, numbers):
+                if request is not None:
                     self._compare(request)
 
     def _compare(self, request: LockRequest) -> None:
         """Update a request to match this node's state machine."""
-        if request.state not in (RequestState.HELD, RequestState.WAITING):
+        state = request.state
+        if state is not RequestState.HELD and state is not RequestState.WAITING:
             return
         token, waits = request.standing(self._machine)
         if token is not None:
-            self._changed.append(request)  # a granted job has another row
-            if request.state is RequestState.WAITING:
+            if state is RequestState.WAITING:
                 request.token, request.answer = token, RequestState.HELD
                 request.woken()
         elif isinstance(request, JobRequest) and request.finishing:
             self.forget(request)
-        elif request.state is RequestState.HELD:
+        elif state is RequestState.HELD:
             self._lose(request, request.taken)
         elif not waits:
             self._lose(request, "it is no longer in the queue")
@@ -728,7 +713,7 @@ def _tell(request: LockRequest) -> None:
     def run() -> None:
         while True:
             try:
-                callback = request.on_lost.popleft()
+                callback = request.on_lost.pop(0)
             except IndexError:
                 return
             try:

@@ -253,7 +253,7 @@ class LocalNode(ABC):
 
     def _on_changes(self, changes: Changes) -> None:
         self.leases.on_rows_changed(changes.kept)
-        self.locks.on_rows_changed(changes.kept)
+        self.locks.on_requests_changed(changes.requests)
 
     def _answer_calls(self) -> None:
         # Only the calls queued so far: new ones could keep this loop running for ever.

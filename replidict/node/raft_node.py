@@ -309,7 +309,9 @@ class RaftNode(LocalNode):
     @override
     def _on_changes(self, changes: Changes) -> None:
         super()._on_changes(changes)
-        self.engine.needs_full_step = True  # there may be new deadlines
+        self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
+        if "level" in changes.kept:
+            self.engine.needs_full_step = True  # the level may rise further
 
     @override
     def _on_snapshot_installed(self) -> None:
@@ -385,6 +387,7 @@ class RaftNode(LocalNode):
             engine.needs_full_step
             or self._calls
             or self.leases.changed
+            or self.locks.dropped
             or self._has_snapshot
             or self.feature_level.marked != self.store.format.level  # disconnect older nodes before anything is sent
             or engine.clock() >= self._full_step_due
