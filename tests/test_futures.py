@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from replidict import ClosedError, ReplicatedDict, StorageError
-from replidict.node import proposals
 from tests.clusters import Dict, free_addresses, wait_until
 
 PATIENCE = 60.0  # seconds
@@ -190,23 +189,3 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
     failures = [future.exception(PATIENCE) for future in under_way]
     assert {type(failure) for failure in failures} == {StorageError}
     assert len({id(failure) for failure in failures}) == 5
-
-
-def test_writes_of_many_callers_share_a_batch(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the GIL, the node's thread waits for more writes as long as they keep coming, so that they share a batch.
-    It does not wait if there is only one write."""
-    alone[0] = 0
-    node, late = alone._host.node, [3, 2]
-
-    def pause() -> None:
-        if late:
-            alone.submit(late.pop(), 0)
-
-    monkeypatch.setattr(proposals, "HAS_GIL", False)
-    monkeypatch.setattr(proposals, "pause", pause)
-    alone[1] = 1
-    assert len(late) == 2
-    before = node.engine.state.last_applied
-    node.call(lambda: [alone.submit(key, 0) for key in (4, 5)]).result(30)
-    wait_until(lambda: len(alone) == 6, "all are written")
-    assert node.engine.state.last_applied == before + 1

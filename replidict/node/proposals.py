@@ -45,7 +45,6 @@ from replidict.errors import (
 )
 from replidict.machine import commands as cmd
 from replidict.machine.codec import LARGE, encode_large
-from replidict.machine.key_map import HAS_GIL, pause
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
 from replidict.node.statistics import Statistics
 from replidict.options import Options
@@ -53,10 +52,6 @@ from replidict.storage.large_values import stored_by, stores_value
 
 WINDOW = 4
 """The maximum number of batches in flight. With a higher limit, each batch would contain fewer writes."""
-
-GATHERINGS = 10
-"""If Python runs without the GIL, a node pauses up to this many times before it sends a batch, so that more writes can
-join it."""
 
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
@@ -349,8 +344,6 @@ class Proposals:
         if self._session is None and not self._in_flight:
             self._nonce = self._engine.rng.randbytes(16)
             self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
-        if not HAS_GIL:
-            self._await_callers()
         now = self._engine.clock()
         again = now - RETRY_AFTER * self._options.election_timeout
         for batch in self._in_flight.values():
@@ -361,17 +354,6 @@ class Proposals:
             if gathered is None or not self._send(gathered, route, now):
                 return
         self.unsent = bool(self._queue)
-
-    def _await_callers(self) -> None:
-        """Wait while several callers are queueing writes, so that these writes share a batch. With the GIL, this is
-        unnecessary: callers run while this thread writes to the disk, so all their writes are queued by the time it has
-        finished."""
-        found = 1
-        for _ in range(GATHERINGS):
-            if len(self._queue) <= found:
-                return
-            found = len(self._queue)
-            pause()
 
     def _expire_detached(self) -> None:
         """Give up on detached writes whose deadline has passed."""
