@@ -14,12 +14,14 @@ from replidict.command.main import main
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.outcomes import Outcome
 from replidict.raft import digest_comparison
+from replidict.raft.digest_comparison import DELAY, INTERVAL, DigestComparison
 from replidict.storage import schema
 from tests.clusters import Dict, cluster, leader_of, wait_until
 from tests.simulator.divergence_scenarios import STORIES
 from tests.simulator.guards import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import Scenario
+from tests.test_raft_rules_members import a_leader
 
 
 def same_digest(nodes: list[Dict]) -> bool:
@@ -47,6 +49,22 @@ def test_members_show_the_same_digest(tmp_path: Path) -> None:
         assert len(nodes[0].status().digest) == 32 and nodes[0].status().digest != before
         wait_until(lambda: len({member.digest for member in nodes[0].members()}) == 1, "the leader has heard them")
         assert nodes[1].members()[0].digest == nodes[1].status().digest
+
+
+def test_a_slow_digest_is_put_off_for_a_while() -> None:
+    """The leader doesn't make writes wait for a digest right after many keys have changed, but it never stops
+    comparing."""
+    with a_leader() as a:
+        comparison = DigestComparison(a.state, lambda: b"digest", lambda: True)
+        comparison.tick()
+        first = comparison.latest
+        a.state.last_applied += 1
+        a.now += INTERVAL
+        comparison.tick()
+        assert comparison.latest is first
+        a.now += DELAY
+        comparison.tick()
+        assert comparison.latest is not first
 
 
 def test_a_changed_row_is_found_when_its_file_is_opened(tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ from replidict.storage import log, schema, snapshot
 from replidict.storage.database import log_bytes
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
-from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, STEP_BYTES
-from tests.storage_support import Failing, Rig, put, rig
+from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
+from tests.storage_support import Failing, Rig, image, put, rig
 
 # -- commits --------------------------------------------------------------------------------------------------------
 
@@ -184,6 +184,24 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
             one.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
             assert one.store.applied.index - before <= 20, "about 64 keys"
             assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
+
+
+def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
+    """The step that applies the command neither deletes the rows nor hashes them. The next few writes do, and a crash
+    before that loses nothing."""
+    with rig(tmp_path / "node") as one:
+        keys = [encode_key(f"old/{number}") for number in range(GATHER_ROWS_AGAIN + 1)]
+        one.perform(cmd.Update([(key, b"\x01") for key in keys]))
+        one.store.flush()
+        one.perform(cmd.DeletePrefix("old/"))
+        assert len(one.machine._digest._changes) == len(keys) and one.machine.digest_is_slow()
+        for number in range(REST_ENTRIES):
+            one.put("new", number)
+        assert one.store.applied.rows == len(keys) and not one.machine.digest_is_slow()
+        with rig(image(tmp_path / "node", tmp_path / "crashed")) as crashed:
+            assert crashed.content() == one.content() == {"new": REST_ENTRIES - 1}
+        one.store.update_table()
+        assert one.store.applied.rows == 1
 
 
 @pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])

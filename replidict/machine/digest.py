@@ -31,7 +31,7 @@ GATHER_BYTES = 16 * 1024 * 1024
 them reaches `GATHER_BYTES`. Hashing them takes a few milliseconds."""
 
 SETTLE_ROWS = 5_000
-"""If more rows than this have changed, each call to `follow` hashes an eighth of them, but at least this many."""
+"""If more rows than this have changed, each call to `follow` hashes this many more than it adds."""
 
 _MASK = 2**128 - 1
 _SESSION, _KEPT, _COUNTERS = range(1, 4)
@@ -90,6 +90,11 @@ class StateDigest:
         self._kept_after: dict[str, bytes | None] = {}
         self._bytes = 0
 
+    @property
+    def behind(self) -> bool:
+        """Whether so many rows have changed that hashing them all would delay writes."""
+        return len(self._changes) > 2 * SETTLE_ROWS
+
     def clear(self) -> None:
         """Forget all keys, because they were removed."""
         self._keys = 0
@@ -97,6 +102,7 @@ class StateDigest:
 
     def follow(self, changes: Changes, kept: Mapping[str, bytes]) -> None:
         """Record what has changed. `kept` has the previous content of the named rows."""
+        earlier = len(self._changes)
         self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
         for name, data in changes.kept.items():
@@ -104,13 +110,15 @@ class StateDigest:
             self._kept_after[name] = data
         self._bytes += changes.bytes
         if len(self._changes) > SETTLE_ROWS:
-            self._settle_keys(max(SETTLE_ROWS, len(self._changes) // 8))
+            # Don't hash the new changes yet: if they are many, writes have just had to wait for them.
+            self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
         elif len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
             self.settle()
 
     def _settle_keys(self, count: int) -> None:
         """Hash the first `count` changes to keys. If there are many, no write has to wait until all are hashed."""
-        changes, self._changes = self._changes[:count], self._changes[count:]
+        changes = self._changes[:count]
+        del self._changes[:count]
         last = {change.position: change for change in changes}
         first = {change.position: change for change in reversed(changes)}
         for at, new in last.items():

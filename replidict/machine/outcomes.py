@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -143,8 +143,8 @@ class Changes(msgspec.Struct):
     `StateMachine.kept`)."""
     kept_count: int = 0
     """The number of named rows afterwards."""
-    requests: Sequence[int] = ()
-    """The requests for locks and jobs that were granted or have ended. `absorb` leaves them out."""
+    requests: tuple[int, ...] = ()
+    """The requests for locks and jobs that were granted or have ended."""
     cleared: bool = False
     """Whether all keys were removed before the changes in `rows`."""
     bytes: int = 0
@@ -163,6 +163,7 @@ class Changes(msgspec.Struct):
             self.rows.extend(later.rows)
         self.sessions.update(later.sessions)
         self.kept.update(later.kept)
+        self.requests += later.requests
         self.kept_count = later.kept_count
         self.bytes += later.bytes
         self.digest = later.digest

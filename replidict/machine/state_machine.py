@@ -109,7 +109,7 @@ class StateMachine(KeyMap):
         if self.coordination.dirty:
             taken.kept.update(self.coordination.changed_rows)
             self.coordination.dirty.clear()
-            taken.requests = self.coordination.requests.copy()
+            taken.requests = tuple(self.coordination.requests)
             self.coordination.requests.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.kept)
@@ -127,6 +127,10 @@ class StateMachine(KeyMap):
         made = digest_of(self._digest.settle(), self.revision, self.next_position)
         self.digested = (self.applied_index, made)
         return made
+
+    def digest_is_slow(self) -> bool:
+        """Whether `digest` would take a long time now, because many keys have just changed."""
+        return self._digest.behind
 
     def _digest_at(self, index: int) -> bytes:
         return self.digest() if index == self.applied_index else b""

@@ -27,6 +27,9 @@ INTERVAL = 1.0
 """How long the leader waits between comparisons, in seconds. If a follower does not answer, the leader asks it again
 after the same time."""
 
+DELAY = 5.0
+"""How long the leader may put off a comparison while the digest would delay writes, in seconds."""
+
 REMEMBERED = 64
 """How many comparisons a node remembers. Answers to older ones are ignored."""
 
@@ -46,9 +49,10 @@ class _Comparison:
 class DigestComparison:
     """Compares this node's digests with those of the other members."""
 
-    def __init__(self, state: RaftState, digest: Callable[[], bytes]) -> None:
-        """`digest` returns the digest of the state at `state.last_applied`."""
-        self._state, self._digest = state, digest
+    def __init__(self, state: RaftState, digest: Callable[[], bytes], is_slow: Callable[[], bool]) -> None:
+        """`digest` returns the digest of the state at `state.last_applied`, and `is_slow` whether that would delay
+        writes now."""
+        self._state, self._digest, self._is_slow = state, digest, is_slow
         self.wanted: int | None = None
         """The index for which this node has yet to compute a digest for the leader, or None."""
         self.differing: frozenset[str] = frozenset()
@@ -82,7 +86,8 @@ class DigestComparison:
         if not state.is_leader:
             return
         now = state.clock()
-        if now >= self._next and (self.latest is None or state.last_applied > self.latest.index):
+        due = self._next + (DELAY if self._is_slow() else 0.0)
+        if now >= due and (self.latest is None or state.last_applied > self.latest.index):
             self._next = now + INTERVAL
             self.latest = mine = DigestAt(state.last_applied, self._digest())
             for peer in state.peers.values():

@@ -29,6 +29,8 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 # 3. A step has a transaction of its own, after the messages and answers that depend on the last commit have been sent.
 #    So a caller waits for it only if its write arrives meanwhile. The steps are small, but large enough to keep up with
 #    the entries that are applied.
+# 4. A short command can remove many keys, and one step must delete all their rows. That step waits until a few more
+#    entries have been applied, so that no write has to wait for both the command and the step.
 
 
 GATHER_ENTRIES = 256
@@ -56,6 +58,9 @@ WHOLE_BYTES = 4 * 1024 * 1024
 """If the table has at most this many bytes and at most `GATHER_ROWS` rows, a single step writes all changes that have
 gathered."""
 
+REST_ENTRIES = 16
+"""How many batches of entries a step waits for after many keys were removed (rule 4)."""
+
 RANGE_ROWS = 100
 """If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
 
@@ -73,6 +78,7 @@ class StateTable:
         self._gathered: deque[tuple[int, Changes]] = deque()  # (term, changes), as given to `gather`
         self._rows = self.bytes_behind = 0  # number of changed rows in `_gathered`, and their size in bytes
         self._enough = GATHER_ROWS
+        self._rest = 0  # how many more batches of entries the next step waits for
         self._taken = 0  # how many elements of `_gathered` the current transaction includes
         self.due = False
         """Whether enough changes have gathered for a step (rule 2)."""
@@ -93,12 +99,16 @@ class StateTable:
         # Whether the gathered changes have added only a few rows.
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
         self._enough = GATHER_ROWS_AGAIN if rewritten and changes.keys <= GATHER_ROWS else GATHER_ROWS
+        if self._rest:
+            self._rest -= 1
+        elif rows > max(size, GATHER_ROWS_AGAIN):
+            self._rest = REST_ENTRIES
         self._rows += rows
         self.bytes_behind += size
         self._look()
 
     def _look(self) -> None:
-        self.due = (
+        self.due = not self._rest and (
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._enough
             or self.bytes_behind >= GATHER_BYTES
@@ -148,7 +158,7 @@ class StateTable:
         changes = msgspec.structs.replace(first, rows=[*first.rows], sessions={**first.sessions}, kept={**first.kept})
         taken = 1
         count = len(changes.rows)
-        pages = set() if whole else {row.position // PAGE_ROWS for row in changes.rows}
+        pages = set() if whole else _pages(changes)
         for last_term, later in islice(self._gathered, 1, None):
             if not (
                 whole
@@ -159,7 +169,7 @@ class StateTable:
             term, taken = last_term, taken + 1
             count += len(later.rows)
             if not whole:
-                pages.update(row.position // PAGE_ROWS for row in later.rows)
+                pages |= _pages(later)
             changes.absorb(later)
         self._write(changes)
         self.on_moved(changes)
@@ -202,6 +212,11 @@ class StateTable:
                 self._db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
             else:
                 put(self._db, *schema.DELETE_STATE, [(position,) for position in part])
+
+
+def _pages(changes: Changes) -> set[int]:
+    """Estimate which pages of the table these changes are on. Returns no more than a small step needs to know."""
+    return {row.position // PAGE_ROWS for row in changes.rows[: STEP_PAGES * PAGE_ROWS]}
 
 
 # -- loading ----------------------------------------------------------------------------------------------------------
