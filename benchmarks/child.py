@@ -6,6 +6,7 @@ as soon as its input is closed, so it can't outlive its parent.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import os
@@ -281,6 +282,43 @@ class Jobs:
         """Increment one number from several threads."""
         store: Any = self._store
         return run_threads(lambda _: store.dict.increment("number"), samples(threads, 1), seconds)
+
+    def appends(self, *, threads: int, seconds: float) -> dict[str, Any]:
+        """Append to one stream from several threads."""
+        store: Any = self._store
+        stream, value = store.dict.stream("stream/"), os.urandom(100)
+        return run_threads(lambda _: stream.append(value), samples(threads, 1), seconds)
+
+    def jobs(self, *, threads: int, seconds: float, ready: int) -> dict[str, Any]:
+        """Take and finish jobs from several threads. Before the clock starts, the queue is filled up to `ready`
+        jobs."""
+        store: Any = self._store
+        queue, value = store.dict.queue("jobs/"), os.urandom(100)
+        with ThreadPoolExecutor(64) as pool:
+            list(pool.map(queue.put, [value] * (ready - len(queue))))
+        return run_threads(lambda _: queue.get(block=False).done(), samples(threads, 1), seconds)
+
+    def waiting_workers(self, *, count: int) -> None:
+        """Let `count` coroutines wait for jobs that never come."""
+        store: Any = self._store
+        queue, waiting = store.dict.aio.queue("no jobs/"), store.dict._host.node.machine.coordination.queues.waiting
+
+        async def wait() -> None:
+            await asyncio.gather(*(queue.get() for _ in range(count)))
+
+        threading.Thread(target=asyncio.run, args=(wait(),), daemon=True).start()
+        while len(waiting) < count:
+            sleep(0.01)
+
+    def clear(self, *, prefix: str) -> None:
+        """Remove the keys that begin with a prefix."""
+        store: Any = self._store
+        store.dict.sub(prefix).clear()
+
+    def file_bytes(self) -> int:
+        """Return the size of the node's database."""
+        store: Any = self._store
+        return os.path.getsize(os.path.join(store.dict._host.path, "replidict.db"))
 
     def hog(self, *, threads: int) -> None:
         """Run pure-Python busy loops in this process until `calm` is called."""

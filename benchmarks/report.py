@@ -63,7 +63,7 @@ def plain(result: Result) -> str:
     return "\n".join(lines)
 
 
-INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "hog")
+INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "hog", "prefixes", "shrink")
 """Benchmarks for people who work on replidict. They are shown in a terminal, but not on the page of Markdown."""
 
 UNTOLD = ("p99", "max", "CPU", "lag", "payload", "mean")

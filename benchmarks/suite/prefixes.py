@@ -1,0 +1,65 @@
+"""What streams, queues and clearing a sub-dict cost, compared with a plain write."""
+
+from __future__ import annotations
+
+import time
+
+from benchmarks.processes import Child
+from benchmarks.results import Note, Row
+from benchmarks.settings import Measured, Settings, complaints, latency
+from benchmarks.suite.benchmark import Benchmark
+
+
+def beside_set(settings: Settings, leader: Child, what: str, job: str, threads: int, **arguments: int) -> Measured:
+    """Time a job and `set` in turn, so that both meet the same noise."""
+    seconds = settings.pick(0.5, 0.1)
+    for _ in range(settings.pick(7, 1)):
+        plain = leader.call("writes", threads=threads, seconds=seconds)
+        found = leader.call(job, threads=threads, seconds=seconds, **arguments)
+        yield Row("replidict", {"what": what, "threads": threads}, latency(found) | {
+            "p50 / set": found["p50 ms"] / plain["p50 ms"], "rate / set": found["per s"] / plain["per s"]
+        })  # fmt: skip
+        yield from complaints(what, found)
+
+
+def measure(settings: Settings) -> Measured:
+    with settings.cluster() as cluster:
+        leader = cluster.at("leader")
+        for threads in (1, 64):
+            ready = settings.pick(20_000, 3_000)
+            yield from beside_set(settings, leader, "take and finish a job", "jobs", threads, ready=ready)
+    with settings.cluster() as cluster:
+        yield from beside_set(settings, cluster.at("leader"), "append to a stream", "appends", 64)
+    yield from waiting(settings)
+    yield from clearing(settings)
+    yield Note("/ set: beside `set` from as many threads, measured in turn")
+
+
+def waiting(settings: Settings) -> Measured:
+    count, seconds = settings.pick(10_000, 100), settings.pick(0.3, 0.1)
+    with settings.cluster() as quiet, settings.cluster() as crowded:
+        leaders = quiet.at("leader"), crowded.at("leader")
+        leaders[1].call("waiting_workers", count=count)
+        for _ in range(settings.pick(7, 1)):
+            plain, found = (leader.call("writes", threads=1, seconds=seconds) for leader in leaders)
+            figures = latency(found) | {"p50 / set": found["p50 ms"] / plain["p50 ms"]}
+            yield Row("replidict", {"what": f"set while {count:,} workers wait", "threads": 1}, figures)
+
+
+def clearing(settings: Settings) -> Measured:
+    keys = settings.pick(100_000, 1_000)
+    with settings.cluster() as cluster:
+        leader = cluster.at("leader")
+        leader.call("load", keys=keys, piece=1_000)
+        for _ in range(settings.pick(5, 1)):
+            leader.call("load", keys=keys, piece=1_000, first=10_000_000)
+            leader.call("writes", threads=1, seconds=settings.pick(0.5, 0.1))
+            writes = leader.submit("writes", threads=1, seconds=settings.pick(1.5, 0.2))
+            time.sleep(0.1)
+            start = time.perf_counter()
+            leader.call("clear", prefix="key-1")
+            figures = {"clear ms": (time.perf_counter() - start) * 1e3, "longest write ms": writes.result(60)["max ms"]}
+            yield Row("replidict", {"keys cleared": keys, "keys left": keys}, figures)
+
+
+BENCHMARK = Benchmark("prefixes", "Queues, streams and clear() of a sub-dict, on the leader of three nodes", measure)
