@@ -19,7 +19,7 @@ from replidict.errors import (
 from replidict.machine.coordination import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
 from replidict.node.calls import Returned, rounded
-from replidict.node.coordination import LockRequest, RequestState, Wanted
+from replidict.node.coordination import ASKED, HELD, REFUSED, WAITING, LockRequest, Wanted
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write, result_of
 from replidict.threads import Latch, WaitLock, in_node_thread
@@ -288,17 +288,17 @@ def acquire_steps(
         request = node.locks.request(wanted, ring)
         try:
             node.locks.ask(request, wanted, wait)
-            while request.state in (RequestState.ASKED, RequestState.WAITING):
+            while (state := request.state) is ASKED or state is WAITING:
                 left = None if deadline is None else max(deadline - clock(), 0.0)
                 if not (yield left):
                     node.locks.withdraw(request)
                     return None
-            if request.state is RequestState.HELD:
+            if state is HELD:
                 return Held(node, request, d)
         except BaseException:
             node.locks.withdraw(request)
             raise
-        if request.state is RequestState.REFUSED:
+        if state is REFUSED:
             node.locks.withdraw(request)
             return None
         if request.error is not None:

@@ -639,6 +639,8 @@ class KeyMap:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
         self.revision += 1
         pending = dict.fromkeys(keys)
+        if len(pending) >= MOST_TOLD:
+            self.key_index = None  # building it again is quicker than telling it about each key
         at_rest = self._cover(pending)
         removed = [*map(self.items.pop, pending)]
         self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))

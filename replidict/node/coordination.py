@@ -374,6 +374,9 @@ class RequestState(Enum):
     OVER = "not in line, and does not hold"
 
 
+ASKED, WAITING, HELD, REFUSED, OVER = RequestState  # as constants, because looking up a member of an `Enum` is slow
+
+
 class _Owner(weakref.ref[object]):
     """A weak reference to the object through which the program holds a lock. `number` is that of the request."""
 
@@ -394,7 +397,7 @@ class LockRequest:
 
     def __init__(self, wanted: Wanted, number: int, woken: Callable[[], object]) -> None:
         self.name, self.number, self.woken = wanted.name, number, woken
-        self.answer = RequestState.ASKED  # the cluster's answer; set by the node's thread only
+        self.answer = ASKED  # the cluster's answer; set by the node's thread only
         self.over = False
         self.token = 0
         self.lost = SetOnce()
@@ -409,7 +412,7 @@ class LockRequest:
     @property
     def state(self) -> RequestState:
         """The state of the request, as this process sees it."""
-        return RequestState.OVER if self.over else self.answer
+        return OVER if self.over else self.answer
 
     def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
@@ -562,7 +565,7 @@ class LockRequests:
 
     def check(self, request: LockRequest) -> None:
         """Raise `LockLost` if the lock may already belong to another holder."""
-        if request.state is RequestState.HELD:
+        if request.state is HELD:
             try:
                 self._leases.check(request.lease)
             except LeaseLost as error:
@@ -646,7 +649,7 @@ class LockRequests:
 
     def _answered(self, request: LockRequest, write: Write, sent: float) -> None:
         write.done = _nothing  # breaks a reference cycle
-        if request.state is not RequestState.ASKED:
+        if request.state is not ASKED:
             return  # the caller has given up
         try:
             result = result_of(write)
@@ -663,12 +666,12 @@ class LockRequests:
         if type(write.operation) is cmd.Acquire:
             self._leases.acknowledged(request.lease, sent)
         if result is False:
-            request.answer = RequestState.REFUSED
+            request.answer = REFUSED
         elif result is None:
-            request.answer = RequestState.WAITING
+            request.answer = WAITING
         else:
             assert isinstance(result, int)
-            request.token, request.answer = result, RequestState.HELD
+            request.token, request.answer = result, HELD
         self._compare(request)  # a snapshot that was installed in the meantime may be newer than the answer
         request.woken()
 
@@ -682,16 +685,16 @@ class LockRequests:
     def _compare(self, request: LockRequest) -> None:
         """Update a request to match this node's state machine."""
         state = request.state
-        if state is not RequestState.HELD and state is not RequestState.WAITING:
+        if state is not HELD and state is not WAITING:
             return
         token, waits = request.standing(self._machine)
         if token is not None:
-            if state is RequestState.WAITING:
-                request.token, request.answer = token, RequestState.HELD
+            if state is WAITING:
+                request.token, request.answer = token, HELD
                 request.woken()
         elif isinstance(request, JobRequest) and request.finishing:
             self.forget(request)
-        elif state is RequestState.HELD:
+        elif state is HELD:
             self._lose(request, request.taken)
         elif not waits:
             self._lose(request, "it is no longer in the queue")
