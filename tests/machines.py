@@ -11,8 +11,12 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import urllib.request
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from http.client import HTTPException
+from itertools import cycle
 from pathlib import Path
 
 import yaml
@@ -130,7 +134,7 @@ class Machine:
         try:
             with urllib.request.urlopen(request, timeout=15) as answer:
                 return bytes(answer.read())
-        except OSError:
+        except (OSError, HTTPException):
             return None
 
 
@@ -139,8 +143,30 @@ def ready(machines: Iterable[Machine]) -> None:
         wait_until(lambda machine=machine: machine.ask("/readyz") is not None, f"{machine.name} is ready", 60)  # type: ignore[misc]
 
 
+@contextmanager
+def load(machines: list[Machine]) -> Iterator[list[str]]:
+    """Write new keys through the machines in turn. Yields the list of the keys that were acknowledged."""
+    acknowledged, over = list[str](), threading.Event()
+
+    def write() -> None:
+        for number, machine in enumerate(cycle(machines)):
+            if machine.ask(f"/kv/load{number}", b"x") is not None:
+                acknowledged.append(f"load{number}")
+            if over.wait(0.01):
+                return
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        yield acknowledged
+    finally:
+        over.set()
+        writer.join()
+
+
 def main(root: Path) -> None:
-    """Found a cluster, replace the containers one by one, then kill all nodes and restart them with new addresses."""
+    """Found a cluster, replace the containers one by one under load, then kill all nodes and restart them with new
+    addresses."""
     subprocess.run("mount -t tmpfs none /run && mkdir /run/netns", shell=True, check=True)
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *NAMES], check=True, capture_output=True)
     ip("link set lo up")
@@ -154,12 +180,13 @@ def main(root: Path) -> None:
         machine.start(machines)
     ready(machines)
 
-    for away in machines:
-        away.stop(signal.SIGTERM)
-        for machine in machines:
-            assert machine is away or machine.ask(f"/kv/{away.name}", b"is away") is not None, "the others go on"
-        away.start(machines)
-        ready([away])
+    with load(machines) as written:
+        for away in machines:
+            away.stop(signal.SIGTERM)
+            for machine in machines:
+                assert machine is away or machine.ask(f"/kv/{away.name}", b"is away") is not None, "the others go on"
+            away.start(machines)
+            ready([away])
 
     for machine in machines:
         machine.stop(signal.SIGKILL)
@@ -171,6 +198,7 @@ def main(root: Path) -> None:
     for machine in machines:
         kept = [machine.ask(f"/kv/{name}?consistency=linearizable") for name in NAMES]
         assert kept == [b"is away"] * 3, f"{machine.name} has {kept}"
+        assert written and all(machine.ask(f"/kv/{key}") == b"x" for key in written), f"{machine.name} lacks a write"
         assert machine.ask("/kv/back", b"yes") is not None
 
 
