@@ -13,7 +13,7 @@ from functools import partial
 from operator import call
 from queue import Empty, SimpleQueue
 from threading import Lock, get_ident
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
 
 from replidict import operating_system
 from replidict.errors import ReplidictError, StorageError, raise_copy
@@ -122,6 +122,9 @@ class SetOnce(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until the event is set, for `timeout` seconds at most. Returns whether it is set."""
         return self._latch.wait(timeout)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("this event can't be copied, pickled or sent to another process: the copy would never be set")
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}, {'set' if self.is_set() else 'not set'}>"

@@ -305,16 +305,19 @@ def test_a_file_with_one_wrong_line_changes_nothing(node: Dict) -> None:
     assert node == {"a": "kept"}
 
 
-@pytest.mark.parametrize("kind", ["queue", "stream"])
+@pytest.mark.parametrize("kind", ["queue", "stream", "imported"])
 def test_an_import_replaces_no_job_and_no_entry_of_a_stream(node: Dict, kind: str) -> None:
     """Numbers begin at 1 in every cluster, so an imported entry may have the key of another one. Then nothing is
-    imported. The same entry can be imported again, and a key that only looks like an entry gets its new value."""
-    node.queue("q/").put("here") if kind == "queue" else node.stream("q/").append("here")
-    node["user/0000000000000001"] = "old"
+    imported. The same entry can be imported again, and any other key gets its new value."""
+    if kind == "imported":
+        node["q/0000000000000001"] = "here"
+    else:
+        (node.queue("q/").put if kind == "queue" else node.stream("q/").append)("here")
+    node["k1"] = "old"
     before = node.snapshot()
-    settings = {f"k{number}": number for number in range(BATCH)} | {"user/0000000000000001": "new"}
+    settings = {f"k{number}": number for number in range(BATCH)}
     refused = run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "there"}).encode())
-    assert refused.exit_code == 1 and f"of the {kind} 'q/'" in refused.stderr and "--prefix" in refused.stderr
+    assert refused.exit_code == 1 and "'q/0000000000000001'" in refused.stderr and "--prefix" in refused.stderr
     assert node == before
     assert run(node, "import", "-", given=json.dumps(settings | {"q/0000000000000001": "here"}).encode()).exit_code == 0
     assert node == before | settings

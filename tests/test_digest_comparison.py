@@ -55,9 +55,12 @@ def test_a_slow_digest_is_put_off_for_a_while() -> None:
     """The leader doesn't make writes wait for a digest right after many keys have changed, but it never stops
     comparing."""
     with a_leader() as a:
-        comparison = DigestComparison(a.state, lambda: b"digest", lambda: True)
-        comparison.tick()
-        first = comparison.latest
+        comparison = DigestComparison(a.state, lambda: b"digest", lambda: slow)
+        slow = False
+        for _ in range(2):  # nothing is written for a long time
+            a.now += 2 * DELAY
+            comparison.tick()
+        first, slow = comparison.latest, True
         a.state.last_applied += 1
         a.now += INTERVAL
         comparison.tick()

@@ -4,6 +4,7 @@ lock (promise 12)."""
 from __future__ import annotations
 
 import asyncio
+import pickle
 import signal
 import sys
 import threading
@@ -71,6 +72,12 @@ def test_whoever_is_interrupted_anywhere_leaves_no_lock_behind(tmp_path: Path) -
             )
             points += 1
         assert points > 50
+
+
+def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
+    """A copy of `held.lost` in another process would never be set."""
+    with d.lock("report") as held, pytest.raises(TypeError, match="another process"):
+        pickle.dumps(held.lost)
 
 
 def test_two_releases_of_one_grant(tmp_path: Path) -> None:

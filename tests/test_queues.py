@@ -128,6 +128,26 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(d: Dict, error
     assert jobs.get(block=False).attempts == 2 and job.number == 1
 
 
+def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict) -> None:
+    """The job is free again, although the program keeps the cancelled task, whose traceback refers to the job."""
+    jobs = d.aio.queue("jobs/")
+
+    async def work() -> None:
+        async with d.aio.transaction() as t, jobs.get() as job:
+            job.done(t)
+
+    async def cancel() -> None:
+        await jobs.put("x")
+        task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
+        d._host.node.proposals.intercept = lambda write: (
+            type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel))
+        )
+        await asyncio.wait([task])
+        assert (await jobs.get(block=False)).attempts == 2 and task.cancelled()
+
+    asyncio.run(cancel())
+
+
 def test_a_job_ends_once(d: Dict) -> None:
     """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
     neither. Repeating the same call does nothing."""

@@ -217,6 +217,8 @@ class Calls:
                     prepared, seconds = steps.send(result)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
+        finally:
+            steps.close()  # lets the generator clean up if the call was cancelled
 
     async def write(
         self, operation: cmd.Operation, size: int, seconds: float, before: cmd.Operation | None = None

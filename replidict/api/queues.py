@@ -182,7 +182,8 @@ class Job(TakenJob[Value]):
         """Mark the job as done, which removes it from the queue.
 
         With a transaction, the command that applies the transaction's writes also removes the job. So the writes of a
-        job are applied exactly once, even if the job has to be taken several times.
+        job are applied exactly once, even if the job has to be taken several times. If the transaction fails, the job
+        is given back once its `with` block has ended. So call `transact` inside that block, not around it.
 
         Args:
             t: A transaction from `ReplicatedDict.transaction` or `transact`, or None to remove the job now.

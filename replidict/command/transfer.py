@@ -43,7 +43,7 @@ from replidict.command.output import (
 from replidict.errors import MAX_INT_BITS, DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.equality import place
-from replidict.machine.queues import prefix_in
+from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 from replidict.threads import clock
 
@@ -412,7 +412,7 @@ class Checked:
             for entry in some:
                 key, value = _encoded(entry, prefix, limits)
                 where = place(key)
-                rows.append((entry.line, hash(where), key, value, entry.ttl, prefix_in(where) is not None))
+                rows.append((entry.line, hash(where), key, value, entry.ttl, is_numbered(where)))
             self._db.executemany("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?)", rows)
             self.count += len(rows)
             yield

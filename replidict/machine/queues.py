@@ -51,10 +51,9 @@ def number_in(prefix: str, key: object) -> int | None:
     return int(digits) if digits[0] == "0" and digits.isascii() and digits.isdecimal() else None
 
 
-def prefix_in(key: object) -> str | None:
-    """Return the prefix of a key that has the form of an entry's key, or None for any other key."""
-    prefix = key[:-DIGITS] if type(key) is str else ""
-    return prefix if prefix and number_in(prefix, key) is not None else None
+def is_numbered(key: object) -> bool:
+    """Whether this key has the form of an entry's key."""
+    return type(key) is str and len(key) > DIGITS and number_in(key[:-DIGITS], key) is not None
 
 
 LOST_AT_MOST = 2**20

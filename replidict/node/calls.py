@@ -197,6 +197,8 @@ def run(node: LocalNode, steps: Steps[Returned]) -> Returned:
                 prepared, seconds = steps.send(result)
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()  # lets the generator clean up if the call was interrupted
 
 
 # -- futures ----------------------------------------------------------------------------------------------------------

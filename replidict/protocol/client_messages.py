@@ -238,7 +238,7 @@ class GetLimitsRequest(_Request, frozen=True, tag=27):
 
 
 class CheckEntriesRequest(_Request, frozen=True, tag=28):
-    """Fail if one of these entries would replace another job or another entry of a stream. `entries` is as in
+    """Fail if one of these keys has another value, because it may be a job or an entry of a stream. `entries` is as in
     `SetManyRequest`. Answer: `DoneAnswer`."""
 
     since = 3

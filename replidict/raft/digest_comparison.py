@@ -4,7 +4,7 @@ Rules:
 
 1. About once a second, the leader computes the digest of its state, and asks the followers for theirs at the same
    index. A follower computes its digest right after it has applied the entry at that index, and sends it with an
-   `AppendReply`.
+   `AppendReply`. Right after many keys have changed, the leader waits longer (`DELAY`).
 2. The digest that a majority of the voters report counts as correct. A node with a different digest stops, even if it
    is the leader.
 3. Before such a node stops, it leaves a note in its directory. From then on, the node refuses to start from this
@@ -67,6 +67,7 @@ class DigestComparison:
         self.latest: DigestAt | None = None
         """The leader's own digest in the most recent comparison."""
         self._next = float("-inf")  # when the next comparison is due
+        self._quick_at = float("-inf")  # the last time at which the digest would not have delayed writes
         self._asked: dict[Peer, tuple[int, float]] = {}  # for which index each peer was last asked, and when
 
     def reset(self) -> None:
@@ -86,7 +87,9 @@ class DigestComparison:
         if not state.is_leader:
             return
         now = state.clock()
-        due = self._next + (DELAY if self._is_slow() else 0.0)
+        if not self._is_slow():
+            self._quick_at = now
+        due = self._next if self._quick_at == now else max(self._next, self._quick_at + DELAY)
         if now >= due and (self.latest is None or state.last_applied > self.latest.index):
             self._next = now + INTERVAL
             self.latest = mine = DigestAt(state.last_applied, self._digest())

@@ -17,12 +17,11 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from replidict import errors
-from replidict.errors import HistoryLost, NotCommitted, ReadTimeout, ReplidictError, printable
+from replidict.errors import HistoryLost, NotCommitted, ReadTimeout, ReplidictError, brief, printable
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.equality import place
-from replidict.machine.queues import prefix_in
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
@@ -386,15 +385,13 @@ class RequestHandler:
 
     def _check_entries(self, request: msg.CheckEntriesRequest, left: float) -> None:
         make_current(self._node, left)
-        machine = self._node.machine
         for entry in msg.decode_entries(request.entries):
             key = decode_key(entry.key)
-            prefix, item = prefix_in(key), machine.find(key)
-            series = None if prefix is None else machine.coordination.queues.series.get(prefix)
-            if series is not None and item is not None and self._plain(entry.key, item.value) != entry.value:
+            item = self._node.machine.find(key)
+            if item is not None and self._plain(entry.key, item.value) != entry.value:
                 raise ReplidictError(
-                    f"{key!r} would replace another entry of the {'queue' if series.jobs else 'stream'} {prefix!r}: "
-                    "import the file with --prefix, or delete the entries that are there. Nothing was changed"
+                    f"{brief(key)} is numbered like a job or an entry of a stream, and has another value here: import "
+                    "the file with --prefix, or delete the keys that are here. Nothing was changed"
                 )
 
     def _set_many(self, request: msg.SetManyRequest, left: float) -> Answer:

@@ -215,7 +215,7 @@ class StateTable:
 
 
 def _pages(changes: Changes) -> set[int]:
-    """Estimate which pages of the table these changes are on. Returns no more than a small step needs to know."""
+    """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many."""
     return {row.position // PAGE_ROWS for row in changes.rows[: STEP_PAGES * PAGE_ROWS]}
 
 

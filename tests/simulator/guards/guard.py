@@ -1,4 +1,15 @@
-"""`Guard`, and the functions that register guards and take them out."""
+"""`Guard`, and the functions that register guards and take them out.
+
+To add a guard, write a function that yields what to replace, and with what:
+
+    @guard("5.2", 25)  # the rule that it keeps, and within how many seeds its absence is found
+    def one_vote_a_term() -> Replacements:
+        "A node votes twice in a term: two lead it."
+        yield the_class, "the_method", without_the_check
+
+If the seeds don't find it, write a story, and pass it as `scenario=`. To see what finds it, run
+`python -m tests.simulator --guards --without one-vote-a-term`.
+"""
 
 from __future__ import annotations
 
