@@ -308,16 +308,15 @@ def test_another_user_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "d"
     with opened(path) as d:
         d["a"] = 1
-        for each in (path, *path.parents):
-            if each.owner() == path.owner() and each.name.startswith(("d", "test_", "popen-", "pytest-")):
-                each.chmod(0o777)
+        path.chmod(0o777)
         (path / unix.NAME).chmod(0o777)
 
         def knock() -> object:
+            os.chdir(path)  # the other user may not enter the directories above it
             os.setuid(12345)
             with socket.socket(socket.AF_UNIX) as sock:
                 sock.settimeout(10.0)
-                sock.connect(str(path / unix.NAME))
+                sock.connect(unix.NAME)
                 return sock.recv(1)
 
         assert in_child(knock) == "b''"
