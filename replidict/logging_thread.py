@@ -11,7 +11,7 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from replidict.fork_hooks import in_forked_child, leave_signals_to_others
-from replidict.threads import OWN_THREADS, Latch, own_thread_name
+from replidict.threads import OWN_THREADS, Latch, await_exit, own_thread_name
 
 # -- logging thread ---------------------------------------------------------------------------------------------------
 #
@@ -94,8 +94,8 @@ class LogWriter:
 
     def join(self) -> None:
         """Wait up to a second for the thread to end. Call `finish` first. Does nothing when called from that thread."""
-        if self._thread.is_alive() and threading.get_ident() != self._thread.ident:
-            self._over.wait(_PATIENCE)
+        if self._thread.is_alive() and threading.get_ident() != self._thread.ident and self._over.wait(_PATIENCE):
+            await_exit(self._thread)
 
     def _run(self) -> None:
         leave_signals_to_others()

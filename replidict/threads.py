@@ -290,12 +290,16 @@ class OwnThread:
             return True
         if not self._over.wait(timeout):
             return False
-        # The interpreter may still have to finish the thread. Poll `is_alive`, because `Thread.join` takes locks that
-        # an interrupted thread may hold.
-        patience = clock() + _LAST_STEPS
-        while self._thread.is_alive() and clock() < patience:
-            time.sleep(0.0001)
+        await_exit(self._thread)
         return True
+
+
+def await_exit(thread: threading.Thread) -> None:
+    """Wait until the interpreter has finished a thread whose function has returned."""
+    # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
+    patience = clock() + _LAST_STEPS
+    while thread.is_alive() and clock() < patience:
+        time.sleep(0.0001)
 
 
 # -- pending call -----------------------------------------------------------------------------------------------------

@@ -115,13 +115,19 @@ class CuttingConnection(sqlite3.Connection):
 
 def _watch_files() -> None:
     """Patch the functions with which this process writes files, so that they call `scissors`."""
-    connect, fsync, rename = sqlite3.connect, os.fsync, os.rename
+    connect, open_file, fsync, rename = sqlite3.connect, os.open, os.fsync, os.rename
+    names: dict[int, str] = {}  # of open files, because only Linux has /proc/self/fd
 
     def cutting_connect(*args: Any, **kwargs: Any) -> Any:
         return connect(*args, **{"factory": CuttingConnection, **kwargs})
 
+    def naming_open(path: Any, *args: Any, **kwargs: Any) -> int:
+        descriptor = open_file(path, *args, **kwargs)
+        names[descriptor] = os.fsdecode(path)
+        return descriptor
+
     def cutting_fsync(descriptor: int) -> None:
-        name = f"FSYNC {os.readlink(f'/proc/self/fd/{descriptor}')}"
+        name = f"FSYNC {names.get(descriptor, '')}"
         scissors.at(name)
         fsync(descriptor)
         scissors.at(name, after=True)
@@ -132,6 +138,7 @@ def _watch_files() -> None:
         scissors.at(f"RENAME {source}", after=True)
 
     sqlite3.connect = cutting_connect
+    setattr(os, "open", naming_open)  # noqa: B010
     setattr(os, "fsync", cutting_fsync)  # noqa: B010 -- not quite the type of the original
     setattr(os, "rename", cutting_rename)  # noqa: B010
 
@@ -196,6 +203,8 @@ def run_node(config: dict[str, Any]) -> None:
             case "have_pop_need_the_present_level":
                 cmd.LEVEL_OF[cmd.Take] = LEVEL
                 return None
+            case "cut":
+                return scissors.arm(args)
             case "len":
                 return len(opened)
             case "run":

@@ -144,6 +144,10 @@ class _Child:
     def signal(self, number: int) -> None:
         self._popen.send_signal(number)
 
+    def wait(self, seconds: float) -> None:
+        """Wait until the process has ended, but no longer than `seconds`."""
+        self._reader.join(seconds)
+
     def end(self, *, kill: bool) -> int:
         """Kill the process, or close its input. Waits until the process has ended, and returns its exit status."""
         if kill:
@@ -268,6 +272,11 @@ class Process:
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, and wait until it has ended."""
+        if sys.platform == "win32" and self._child is not None:
+            # If a thread is killed just as it enters `select`, Wine 8 never closes its sockets, and the port stays in
+            # use. So let the process kill itself in its next transaction. An idle one is safely inside `select`.
+            self._child.submit("cut", "COMMIT")
+            self._child.wait(1.0)
         self._end(kill=True)
 
     def close(self) -> int | None:

@@ -290,6 +290,7 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict) -> None:
     loop.close()
     gate.set()
     d["w"] = 1
+    d._host.node.call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
     for task in tasks:
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # the test leaves them pending
     del tasks, task

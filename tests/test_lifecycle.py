@@ -35,6 +35,7 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
+from replidict.logging_thread import LogWriter
 from replidict.machine.key_map import Overlay
 from replidict.machine.outcomes import Item
 from replidict.node.calls import is_current
@@ -886,3 +887,17 @@ def test_whoever_waits_is_told_at_once(tmp_path: Path, monkeypatch: pytest.Monke
     finally:
         hanging.set()
         closing.join()
+
+
+def test_no_thread_outlives_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`close` waits for the thread that writes the log, even if that is slow to exit after its last line."""
+    run = LogWriter._run
+
+    def slow(self: LogWriter) -> None:
+        run(self)
+        time.sleep(0.1)
+
+    monkeypatch.setattr(LogWriter, "_run", slow)
+    before = set(threading.enumerate())
+    ReplicatedDict(tmp_path).close()
+    assert set(threading.enumerate()) <= before

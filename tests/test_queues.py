@@ -128,7 +128,7 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(d: Dict, error
     assert jobs.get(block=False).attempts == 2 and job.number == 1
 
 
-def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict) -> None:
+def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The job is free again, although the program keeps the cancelled task, whose traceback refers to the job."""
     jobs = d.aio.queue("jobs/")
 
@@ -139,8 +139,10 @@ def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict) -> None:
     async def cancel() -> None:
         await jobs.put("x")
         task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
-        d._host.node.proposals.intercept = lambda write: (
-            type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel))
+        monkeypatch.setattr(
+            d._host.node.proposals,
+            "intercept",
+            lambda write: type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel)),
         )
         await asyncio.wait([task])
         assert (await jobs.get(block=False)).attempts == 2 and task.cancelled()
