@@ -76,7 +76,8 @@ def test_what_runs_of_pysyncobj() -> None:
 
 
 def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that was away applies the entries that it missed in steps of at most `APPLY_BYTES`, or one entry."""
+    """A node that was away applies the entries that it missed in steps. Each has two parts of at most `APPLY_BYTES`,
+    like a step of the leader, so that a follower is never the slower one."""
     monkeypatch.setattr(replidict.raft.engine, "APPLY_BYTES", 5_000)
     with new_cluster(1, 3, Options()) as cluster:
         cluster.start()
@@ -96,8 +97,7 @@ def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
             return state.last_applied >= 20 and state.last_applied == leader.node.engine.state.last_applied  # type: ignore[union-attr]
 
         until(cluster, caught_up, "it has caught up")
-        large = [later - earlier for earlier, later in pairwise(seen) if later - earlier > 5]
-        assert len(seen) > 8 and not large, seen
+        assert len(seen) > 5 and {later - earlier for earlier, later in pairwise(seen[1:])} == {4}, seen
 
 
 def test_a_read_does_not_wait_for_a_silent_follower() -> None:

@@ -47,10 +47,10 @@ from replidict.threads import Background
 from replidict.version import Release
 
 APPLY_AT_ONCE = 512
-"""One step applies at most this many entries, so that a long backlog does not delay heartbeats."""
+"""One call of `apply` applies at most this many entries, so that a long backlog does not delay heartbeats."""
 
 APPLY_BYTES = 4 * 1024 * 1024
-"""One step applies at most this many bytes of entries. A larger entry is applied on its own."""
+"""One call of `apply` applies at most this many bytes of entries. A larger entry is applied on its own."""
 
 MakeTransport = Callable[["Engine", Node, set[Node]], TransportInterface]
 """Creates the transport. PySyncObj calls it with the engine, this node, and the other nodes (here always an empty
@@ -186,6 +186,9 @@ class Engine(SyncObj):
             self.apply()
         if leads:
             replication.send_commit_index()
+        elif state.last_applied < state.commit_index:
+            # The leader applies twice in a step. A follower that did so only once might never catch up.
+            self.apply()
         if state.last_applied < state.commit_index:
             self.needs_replication = True
 
