@@ -37,6 +37,8 @@ def put(work: Work) -> None:
         work.call("put", {"name": name}, jobs.put, name, priority=work.rng.randrange(3), timeout=5)
         work.call("append", {"name": name}, audit.append, name, timeout=5)
         work.pause(0.01)
+    while len(jobs):  # the copies are compared when this returns, so no worker may still be writing
+        work.over.wait(0.01)
 
 
 def do(work: Work) -> None:
