@@ -197,7 +197,7 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
     without it."""
 
     class Large(dict[Any, Any]):
-        def items(self) -> Any:
+        def __iter__(self) -> Any:
             raise AssertionError("all keys were looked at")
 
     told = []

@@ -277,9 +277,12 @@ class CoordinationState:
     def forget_keys(self, positions: Iterable[int]) -> None:
         """Forget the expiry and the jobs of keys that were removed."""
         if self.leases.mortal or self.queues.jobs:
+            mortal, jobs = self.leases.mortal, self.queues.jobs
             for position in positions:
-                self.leases.detach(position)
-                self.queues.forget(position)
+                if position in mortal:
+                    self.leases.detach(position)
+                if position in jobs:
+                    self.queues.forget(position)
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 

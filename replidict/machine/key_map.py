@@ -355,7 +355,7 @@ class StandIn(dict[Any, Any]):
 class Overlay(dict[Hashable, "Item"]):
     """The map with all changes of the current command. Readers use it while the changes are being moved to `items`."""
 
-    def __init__(self, items: dict[Hashable, Item], changed: dict[Hashable, Item | None]) -> None:
+    def __init__(self, items: dict[Hashable, Item], changed: Mapping[Hashable, Item | None]) -> None:
         """`changed` maps each changed key to its new item, or to None if the key was removed."""
         super().__init__()
         self._items, self._changed = items, changed
@@ -402,6 +402,26 @@ class Hiding(Overlay):
     @override
     def __len__(self) -> int:
         return len(self._items) - len(self.hidden)
+
+
+class _Under(Mapping[Hashable, None]):
+    """Like `dict.fromkeys(keys)`, where `keys` are all keys with a prefix. A real dict would take long to build."""
+
+    def __init__(self, prefix: str, keys: list[Hashable]) -> None:
+        self._prefix, self._keys = prefix, keys
+
+    @override
+    def __getitem__(self, key: Hashable) -> None:
+        if type(key) is not str or not key.startswith(self._prefix):
+            raise KeyError(key)
+
+    @override
+    def __iter__(self) -> Iterator[Hashable]:
+        return iter(self._keys)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._keys)
 
 
 COPY_AT_ONCE = 100_000 if HAS_GIL else -1
@@ -637,33 +657,39 @@ class KeyMap:
 
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
+        self._remove_all(dict.fromkeys(keys), kind)
+
+    def _remove_all(self, pending: Mapping[Hashable, None], kind: Literal["delete", "expire"] = "delete") -> None:
         self.revision += 1
-        pending = dict.fromkeys(keys)
         if len(pending) >= MOST_TOLD:
             self.key_index = None  # building it again is quicker than telling it about each key
         at_rest = self._cover(pending)
-        removed = [*map(self.items.pop, pending)]
-        self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
+        changes = self.note_removals(map(self.items.pop, pending), kind)
+        self._note((key, change.key, False) for key, change in zip(pending, changes, strict=True))
         self.readable = at_rest
-        self.note_removals(removed, kind)
 
-    def note_removals(self, removed: list[Item], kind: Literal["delete", "expire"] = "delete") -> None:
-        """Record that the keys of these items are removed by the current revision. This does not change the map."""
-        self.coordination.forget_keys(item.position for item in removed)
+    def note_removals(self, removed: Iterable[Item], kind: Literal["delete", "expire"] = "delete") -> list[KeyChange]:
+        """Record that the current revision removes the keys of these items, and return the records."""
         revision = self.revision
         changes = [
             KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
         ]
+        self.coordination.forget_keys(change.position for change in changes)
         self._changes.rows += changes
         self._told += changes
+        return changes
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
         found = self._few_under(prefix)
         if found is None:
-            found = [key for key in self.items if type(key) is str and key.startswith(prefix)]
+            behind = _behind(prefix)
+            if behind is None:
+                found = [key for key in self.items if type(key) is str and key >= prefix]
+            else:  # two comparisons are quicker than a call of `startswith`
+                found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
-            self.remove_all(found)
+            self._remove_all(_Under(prefix, found))
         return len(found)
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:
@@ -693,7 +719,7 @@ class KeyMap:
                 self._note([(key, changed.key, item is not None)])
         self.readable = at_rest
 
-    def _cover(self, pending: dict[Hashable, Item | None]) -> dict[Hashable, Item]:
+    def _cover(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
         if self._moments:

@@ -105,10 +105,12 @@ class Waiters:
     def find(self, changes: Iterable[KeyChange], number: int) -> None:
         """Find the waiters that these changes concern. The changes are in the piece with this `number`, which readers
         can already see."""
+        if self._of_all:
+            self._tell(self._of_all.pop(None), number)
         for change in changes:
+            if not self._of_key and not self._of_prefix:
+                return
             key = place(change.key)
-            if self._of_all:
-                self._tell(self._of_all.pop(None), number)
             if self._of_key and key in self._of_key:
                 self._tell(self._of_key.pop(key), number)
             if self._of_prefix and type(key) is str:

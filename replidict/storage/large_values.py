@@ -18,7 +18,7 @@ from replidict.storage.schema import FileFormat, has_large, put
 # does for the log.
 
 
-StateRow: TypeAlias = tuple[int, bytes, bytes, int, int]
+StateRow: TypeAlias = tuple[int, bytearray, bytearray, int, int]
 """(position, key, value, revision, crc)"""
 
 
@@ -183,7 +183,7 @@ class LargeValues:
                 if each.command.startswith(value, each.start):
                     found[len(value)].remove(each)
                     referring.append((position, each.id))
-                    rows[number] = (position, key, b"", revision, crc)
+                    rows[number] = (position, key, bytearray(), revision, crc)
                     break
         put(self._db, *_PUT_STATE, referring)
         self.referring.update(referring)

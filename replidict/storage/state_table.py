@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from itertools import islice
+from itertools import chain, islice
 
 import msgspec
 
@@ -13,7 +13,7 @@ from replidict.errors import EncodingError
 from replidict.machine.outcomes import Changes, Session
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
-from replidict.storage.large_values import LargeValues, state_rows
+from replidict.storage.large_values import LargeValues, StateRow, state_rows
 from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put, session_crc, state_crc
 
 # -- dict table -------------------------------------------------------------------------------------------------------
@@ -82,6 +82,8 @@ class StateTable:
         self._taken = 0  # how many elements of `_gathered` the current transaction includes
         self.due = False
         """Whether enough changes have gathered for a step (rule 2)."""
+        self.pages_changed = 0
+        """Roughly how many pages the steps have changed in a large table. `Store` resets this at each checkpoint."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
 
@@ -172,6 +174,7 @@ class StateTable:
                 pages |= _pages(later)
             changes.absorb(later)
         self._write(changes)
+        self.pages_changed += len(pages)
         self.on_moved(changes)
         self._taken = taken
         return schema.Applied(
@@ -183,16 +186,20 @@ class StateTable:
         db = self._db
         if changes.cleared:
             db.execute("DELETE FROM state")
-        last = {row.position: row for row in changes.rows}
-        crc = schema.state_crc
-        puts = [
-            (row.position, row.key, row.value, row.revision, crc(row.position, row.key, row.value, row.revision))
-            for row in last.values()
-            if row.value is not None
+        # A position is never used again, so a removal is the last change to its row.
+        removed = [row.position for row in changes.rows if row.value is None]
+        last = {row.position: row for row in changes.rows if row.value is not None}
+        for position in last.keys() & removed:
+            del last[position]
+        puts: list[StateRow] = [
+            # The module `sqlite3` binds a `bytearray` at once, but first looks for an adapter for `bytes`.
+            (at, bytearray(row.key), bytearray(value), row.revision, state_crc(at, row.key, value, row.revision))
+            for at, row in last.items()
+            if (value := row.value) is not None
         ]
         if self._large.waiting or self._large.referring:
-            puts = self._large.follow(changes, last, puts)
-        self._delete([position for position, row in last.items() if row.value is None])
+            puts = self._large.follow(changes, chain(last, removed), puts)
+        self._delete(removed)
         put(db, *schema.PUT_STATE, puts)
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])

@@ -35,6 +35,10 @@ from replidict.version import LEVEL
 
 logger = Logger(__name__)
 
+CHECKPOINT_PAGES = 128
+"""A checkpoint is made early when this many pages of a large state table have changed. They are scattered over the
+file, so a checkpoint of a whole write-ahead log of them would hold up writes for a long time."""
+
 
 class Store:
     """Reads and writes everything that a node stores, through one SQLite connection. Only the node's thread uses this
@@ -218,6 +222,8 @@ class Store:
                     self._move_on(self.table.write_small_step())
                     self._compact()
                 self.table.written()
+            if self.table.pages_changed >= CHECKPOINT_PAGES:
+                self.checkpoint()
 
     def _count_cut(self) -> None:
         self._vote = msgspec.structs.replace(self._vote, cuts=self._vote.cuts + 1)
@@ -298,6 +304,7 @@ class Store:
     def checkpoint(self) -> bool:
         """Run a checkpoint, which copies the write-ahead log to the database file. The database file grows and shrinks
         only during checkpoints. Returns False if a reader or a full disk prevented a complete copy."""
+        self.table.pages_changed = 0
         with self.errors("write"), suppress(sqlite3.OperationalError):
             (_, frames, copied) = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
             return bool(frames == copied)
