@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 from unittest import mock
 
@@ -38,8 +39,8 @@ class Log:
     def apply(self, command: cmd.Command) -> Changes:
         self.last = self.machine.apply(self.machine.applied_index + 1, cmd.encode(command))
         changes = self.machine.take_changes()
-        told = self.machine.take_told()
-        if not changes.cleared:
+        told = [*chain(*self.machine.take_told())]
+        if not changes.cleared and not changes.deleted:
             assert told == changes.rows
         self.expired = {change.revision for change in told if change.kind == "expire"}
         return changes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -209,8 +210,24 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
             machine.items = machine.readable = Large(machine.items)
         machine.take_told()
         assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
-        told.append([change.key for change in machine.take_told()])
+        told.append([change.key for change in chain(*machine.take_told())])
     assert told[0] == told[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
+
+
+def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
+    """While the keys of a prefix leave the map one by one, readers see none of them, and all others."""
+    seen = []
+
+    class Watched(dict[Any, Any]):
+        def pop(self, key: Any) -> Any:  # type: ignore[override]
+            seen.append(([key for key in ("a1", "a2", "b", 1) if machine.find(key)], [*machine.readable.copy()]))
+            return super().pop(key)
+
+    machine = opened()
+    do(machine, cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", 1, "a2")]))
+    machine.items = machine.readable = Watched(machine.items)
+    assert do(machine, cmd.DeletePrefix("a")) == 2
+    assert seen == [(["b", 1], ["b", 1])] * 2
 
 
 def test_a_snapshot_ends_the_index() -> None:

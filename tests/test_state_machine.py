@@ -7,6 +7,7 @@ import sys
 import tempfile
 from collections.abc import Hashable, Sequence
 from decimal import Decimal
+from itertools import chain
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -96,7 +97,7 @@ def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]
         found = results(together, batch(sequence, *operations, acknowledged=sequence - 1))
         with mock.patch.object(state_machine, "transact_all", return_value=None):
             assert found == results(alone, batch(sequence, *operations, acknowledged=sequence - 1))
-        assert together.take_told() == alone.take_told()
+        assert [*chain(*together.take_told())] == [*chain(*alone.take_told())]
         assert together.take_changes().rows == alone.take_changes().rows
         assert (together.items, together.revision, together.plain) == (alone.items, alone.revision, alone.plain)
         assert together.digest() == alone.digest()

@@ -23,6 +23,7 @@ from replidict.storage.database import log_bytes
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
+from replidict.storage.store import CHECKPOINT_PAGES
 from tests.storage_support import Failing, Rig, image, put, rig
 
 # -- commits --------------------------------------------------------------------------------------------------------
@@ -175,7 +176,7 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
 
 def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
     """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
-    them. A restart still has few entries to replay."""
+    them, nor for a checkpoint of many. A restart still has few entries to replay."""
     keys, rng = 20_000, random.Random(1)
     with rig(tmp_path) as one:
         one.perform(cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)]))
@@ -184,6 +185,7 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
             one.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
             assert one.store.applied.index - before <= 20, "about 64 keys"
             assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
+            assert one.store.table.pages_changed < CHECKPOINT_PAGES
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
@@ -194,7 +196,7 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
         one.perform(cmd.Update([(key, b"\x01") for key in keys]))
         one.store.flush()
         one.perform(cmd.DeletePrefix("old/"))
-        assert len(one.machine._digest._changes) == len(keys) and one.machine.digest_is_slow()
+        assert len(one.machine._digest._deleted) == len(keys) and one.machine.digest_is_slow()
         for number in range(REST_ENTRIES):
             one.put("new", number)
         assert one.store.applied.rows == len(keys) and not one.machine.digest_is_slow()

@@ -93,6 +93,10 @@ class World:
                     for revision, told in enumerate(model.told):
                         model.told[revision] = None if told else told
             return cmd.Clear()
+        if kind == "prefix":
+            if under := [key for key in model.items if type(key) is str and key.startswith(rest[0])]:
+                model.remove(under)
+            return cmd.DeletePrefix(rest[0])
         assert kind == "add"
         if rest[0] not in model.items:
             model.set([(rest[0], rest[1])])
@@ -164,7 +168,7 @@ class Reader:
         assert self.woken, "there was something to read, and nobody said so"
         assert (found.revision, list(map(plain, found.changes))) == expected
         again = self.cursor.read()
-        assert again is not None and again.changes == found.changes, "it is not read before it was passed"
+        assert again is not None and again == found, "it is not read before it was passed"
         self.cursor.passed(found)
         assert self.cursor.revision == found.revision
         self.last = found.revision
@@ -184,6 +188,7 @@ operations = st.one_of(
     st.tuples(st.just("delete"), keys),
     st.tuples(st.just("add"), keys, values),
     st.tuples(st.just("clear")),
+    st.tuples(st.just("prefix"), st.sampled_from(["a", "ab"])),
 )
 steps = st.one_of(
     st.tuples(st.just("batch"), st.lists(operations, min_size=1, max_size=5)),

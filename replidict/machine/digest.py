@@ -82,6 +82,7 @@ class StateDigest:
         """The arguments contain all rows of the state."""
         self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
         self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
+        self._deleted: list[Item] = []  # the removed items that it still includes
         # session hashes included in `_others`, by session number
         self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
         self._others = sum(self._sessions.values()) + sum(kept_hash(*row) for row in kept.items())
@@ -93,15 +94,18 @@ class StateDigest:
     @property
     def behind(self) -> bool:
         """Whether so many rows have changed that hashing them all would delay writes."""
-        return len(self._changes) > 2 * SETTLE_ROWS
+        return len(self._changes) + len(self._deleted) > 2 * SETTLE_ROWS
 
     def clear(self) -> None:
         """Forget all keys, because they were removed."""
         self._keys = 0
-        self._changes = []
+        self._changes, self._deleted = [], []
 
     def follow(self, changes: Changes, kept: Mapping[str, bytes]) -> None:
         """Record what has changed. `kept` has the previous content of the named rows."""
+        if self._deleted:
+            self._settle_deleted(SETTLE_ROWS + len(changes.deleted))
+        self._deleted += changes.deleted
         earlier = len(self._changes)
         self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
@@ -112,8 +116,16 @@ class StateDigest:
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if they are many, writes have just had to wait for them.
             self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
-        elif len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES:
+        elif len(self._deleted) <= SETTLE_ROWS and (
+            len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
+        ):
             self.settle()
+
+    def _settle_deleted(self, count: int) -> None:
+        """Hash up to `count` removed items."""
+        items = self._deleted[-count:]
+        del self._deleted[-count:]
+        self._keys -= sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
 
     def _settle_keys(self, count: int) -> None:
         """Hash the first `count` changes to keys. If there are many, no write has to wait until all are hashed."""
@@ -131,6 +143,7 @@ class StateDigest:
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
+        self._settle_deleted(len(self._deleted))
         self._settle_keys(len(self._changes))
         for number, session in self._changed_sessions.items():
             self._others -= self._sessions.pop(number, 0)

@@ -8,7 +8,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
@@ -21,7 +21,7 @@ from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import key_at, place, place_of, places
-from replidict.machine.outcomes import TELL_AT_MOST, Changes, Item, KeyChange
+from replidict.machine.outcomes import TELL_AT_MOST, Changes, Item, KeyChange, Removal
 
 # -- key index --------------------------------------------------------------------------------------------------------
 #
@@ -456,6 +456,7 @@ class KeyMap:
         self._changes = Changes()
         self._tell_at_most = tell_at_most
         self._told: list[KeyChange] = []
+        self._told_before: list[Sequence[KeyChange]] = []  # the changes before those in `_told`, up to a `Removal`
         self._moments = Moments()
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
         self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
@@ -573,10 +574,11 @@ class KeyMap:
             self.readable = items
         self.key_index = None
 
-    def take_told(self) -> list[KeyChange]:
-        """Return the changes to keys since the last call, in order."""
-        told, self._told = self._told, []
-        return told
+    def take_told(self) -> list[Sequence[KeyChange]]:
+        """Return the changes to keys since the last call, in order. They come in parts, some of which may be empty."""
+        parts = [*self._told_before, self._told]
+        self._told_before, self._told = [], []
+        return parts
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
         """Store a value under one key, and return the revision."""
@@ -657,27 +659,27 @@ class KeyMap:
 
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
-        self._remove_all(dict.fromkeys(keys), kind)
+        self.note_removals(self._pop_all(dict.fromkeys(keys)), kind)
 
-    def _remove_all(self, pending: Mapping[Hashable, None], kind: Literal["delete", "expire"] = "delete") -> None:
+    def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
         self.revision += 1
         if len(pending) >= MOST_TOLD:
             self.key_index = None  # building it again is quicker than telling it about each key
         at_rest = self._cover(pending)
-        changes = self.note_removals(map(self.items.pop, pending), kind)
-        self._note((key, change.key, False) for key, change in zip(pending, changes, strict=True))
+        removed = [*map(self.items.pop, pending)]
+        self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
         self.readable = at_rest
+        return removed
 
-    def note_removals(self, removed: Iterable[Item], kind: Literal["delete", "expire"] = "delete") -> list[KeyChange]:
-        """Record that the current revision removes the keys of these items, and return the records."""
+    def note_removals(self, removed: list[Item], kind: Literal["delete", "expire"] = "delete") -> None:
+        """Record that the keys of these items are removed by the current revision. This does not change the map."""
+        self.coordination.forget_keys(item.position for item in removed)
         revision = self.revision
         changes = [
             KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
         ]
-        self.coordination.forget_keys(change.position for change in changes)
         self._changes.rows += changes
         self._told += changes
-        return changes
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
@@ -689,8 +691,16 @@ class KeyMap:
             else:  # two comparisons are quicker than a call of `startswith`
                 found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
-            self._remove_all(_Under(prefix, found))
+            removed = self._pop_all(_Under(prefix, found))
+            self.coordination.forget_keys(item.position for item in removed)
+            self._changes.deleted += removed
+            self._tell_removal(removed)
         return len(found)
+
+    def _tell_removal(self, removed: list[Item]) -> None:
+        """Record for watches that the current revision deletes these items."""
+        self._told_before += (self._told, Removal(removed, self.revision))
+        self._told = []
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:
         """Return the keys with this prefix in insertion order, or None if looking at all keys is quicker."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias, overload
 
 import msgspec
+from typing_extensions import override
 
 from replidict.machine import commands as cmd
 
@@ -115,6 +116,29 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
     """The revision of `previous`, or 0 if the key was absent."""
 
 
+class Removal(Sequence[KeyChange]):
+    """The changes with which one revision deletes these items. Each change is made when it is read, because making
+    very many at once would hold up writes."""
+
+    def __init__(self, items: list[Item], revision: int) -> None:
+        self.items, self._revision = items, revision
+
+    @override
+    def __len__(self) -> int:
+        return len(self.items)
+
+    @overload
+    def __getitem__(self, at: int) -> KeyChange: ...
+    @overload
+    def __getitem__(self, at: slice) -> Removal: ...
+    @override
+    def __getitem__(self, at: int | slice) -> KeyChange | Removal:
+        if isinstance(at, slice):
+            return Removal(self.items[at], self._revision)
+        item = self.items[at]
+        return KeyChange(item.position, item.key, None, self._revision, item.value, "delete", item.revision)
+
+
 TELL_AT_MOST = 100_000
 """If a `clear` removes more keys than this, the watch history gets one event instead of one for each key. The history
 then drops all of its changes, so watches may raise `HistoryLost`. This is only the default of `StateMachine`: a node
@@ -136,6 +160,9 @@ class Changes(msgspec.Struct):
     """The number of open sessions afterwards."""
     rows: list[KeyChange] = []
     """The changes to keys, in order."""
+    deleted: list[Item] = []
+    """The items that `DeletePrefix` has removed. These changes are not in `rows`. Their order does not matter: a
+    position is never used again, so a removal is the last change to its row."""
     sessions: dict[int, Session | None] = {}
     """The new state of each session that changed, by session number, or None if the session was closed."""
     kept: dict[str, bytes | None] = {}
@@ -153,14 +180,19 @@ class Changes(msgspec.Struct):
     digest: Callable[[], builtins.bytes] = builtins.bytes
     """Returns the digest of the state at `index`, or empty bytes if the state has changed since then."""
 
+    @property
+    def removed(self) -> list[int]:
+        """The positions of all rows that were removed, except by `cleared`."""
+        return [row.position for row in self.rows if row.value is None] + [item.position for item in self.deleted]
+
     def absorb(self, later: Changes) -> None:
         """Add the changes that later entries have made."""
         self.index, self.revision, self.next_position = later.index, later.revision, later.next_position
         self.keys, self.session_count = later.keys, later.session_count
         if later.cleared:
-            self.rows, self.cleared = [*later.rows], True
-        else:
-            self.rows.extend(later.rows)
+            self.rows, self.deleted, self.cleared = [], [], True
+        self.rows += later.rows
+        self.deleted += later.deleted
         self.sessions.update(later.sessions)
         self.kept.update(later.kept)
         self.requests += later.requests

@@ -91,7 +91,7 @@ class StateMachine(KeyMap):
         self.coordination.load(self.kept, lambda: {item.position: key for key, item in self.items.items()})
         self.applied_index = index
         self._changes = Changes()
-        self._told = []
+        self.take_told()
         self._digest = StateDigest(self.items.values(), self.sessions, self.kept)
         self.digest()
 
@@ -292,15 +292,12 @@ class StateMachine(KeyMap):
         if count:
             self.revision += 1
             if count > self._tell_at_most:
-                self._told = [KeyChange(0, b"", None, self.revision, None, "clear")]
+                self._told_before, self._told = [], [KeyChange(0, b"", None, self.revision, None, "clear")]
             else:
-                self._told.extend(
-                    KeyChange(item.position, item.key, None, self.revision, item.value, "delete")
-                    for item in self.items.values()
-                )
+                self._tell_removal([*self.items.values()])
             self._replace_items({})
             self.coordination.forget_keys([*self.coordination.leases.mortal, *self.coordination.queues.jobs])
-            self._changes.rows, self._changes.cleared = [], True
+            self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
         return count
 

@@ -15,7 +15,7 @@ import msgspec
 from replidict.errors import HistoryLost
 from replidict.fork_hooks import process_id
 from replidict.machine.equality import place
-from replidict.machine.outcomes import KeyChange
+from replidict.machine.outcomes import KeyChange, Removal
 from replidict.machine.state_machine import StateMachine
 
 # -- watcher wakeups --------------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ CHANGE_BYTES = 180
 class _Piece(msgspec.Struct, gc=False):
     """Changes that were applied together, and their size in memory."""
 
-    changes: tuple[KeyChange, ...]
+    changes: Sequence[KeyChange]
     bytes: int
 
 
@@ -189,7 +189,7 @@ class History:
         """The number of open watches."""
         return len(self.waiters.opened)
 
-    def piece(self, number: int) -> tuple[KeyChange, ...]:
+    def piece(self, number: int) -> Sequence[KeyChange]:
         """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
         below `end`."""
         piece = self._pieces.get(number)
@@ -212,27 +212,30 @@ class History:
         revision = self._machine.revision
         if revision == self.newest:
             return
-        changes = self._machine.take_told()
-        if changes and changes[0].kind == "clear":
-            self._drop_all(changes.pop(0).revision)
-            self._announce_loss()
-        if changes:
-            self._keep(tuple(changes))
+        for changes in self._machine.take_told():
+            if changes and changes[0].kind == "clear":
+                self._drop_all(changes[0].revision)
+                self._announce_loss()
+                changes = changes[1:]
+            if changes:
+                self._keep(changes if type(changes) is Removal else tuple(changes))
         self.newest = self.announced = revision
 
-    def _keep(self, changes: tuple[KeyChange, ...]) -> None:
+    def _keep(self, changes: Sequence[KeyChange]) -> None:
         """Add changes as one or more pieces, and find the watchers that they concern."""
         size = PIECE_BYTES + CHANGE_BYTES * len(changes)
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
-        for each in changes:
-            size += len(each.key) + len(each.previous or b"")
+        if type(changes) is Removal:
+            size += sum([len(item.key) + len(item.value) for item in changes.items])
+        else:
+            for each in changes:
+                size += len(each.key) + len(each.previous or b"")
         number = self.end
         if len(changes) > self._most_entries or size > self._most_bytes:
-            commands = [tuple(group) for _, group in groupby(changes, attrgetter("revision"))]
-            if len(commands) > 1:
-                for command in commands:
-                    self._keep(command)
+            if changes[0].revision != changes[-1].revision:
+                for _, command in groupby(changes, attrgetter("revision")):
+                    self._keep(tuple(command))
                 return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:

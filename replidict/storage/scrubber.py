@@ -173,7 +173,7 @@ class Scrubber:
         if reading == self._state and changes.cleared:
             self._begin(self._part)
         elif reading == self._state:
-            self._count -= len({row.position for row in changes.rows if row.value is None and row.position <= after})
+            self._count -= sum(position <= after for position in changes.removed)
         elif reading == self._sessions:
             self._count -= sum(each <= after and session is None for each, session in changes.sessions.items())
         elif reading == self._kept and any(name <= after for name in changes.kept):
@@ -224,7 +224,7 @@ class Scrubber:
                 item = None
             if item is None or item.position != position:
                 if removed is None:
-                    removed = self._changed(lambda changes: (row.position for row in changes.rows if row.value is None))
+                    removed = self._changed(lambda changes: changes.removed)
                     cleared = any(changes.cleared for changes in self._store.table.gathered)
                 right = cleared or position in removed
             else:
@@ -329,6 +329,4 @@ class Shrinker:
 
     def _removes(self) -> bool:
         """Whether writing the latest changes to the state table will delete rows, which frees pages."""
-        return any(
-            changes.cleared or any(row.value is None for row in changes.rows) for changes in self._store.table.gathered
-        )
+        return any(changes.cleared or changes.removed for changes in self._store.table.gathered)

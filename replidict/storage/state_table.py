@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 
 import msgspec
 
 from replidict.errors import EncodingError
-from replidict.machine.outcomes import Changes, Session
+from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
 from replidict.storage.large_values import LargeValues, StateRow, state_rows
@@ -96,7 +96,7 @@ class StateTable:
         """Add the changes that were made by the most recently applied entries. `term` is the term of the last entry."""
         if self._large.waiting:
             changes.bytes -= self._large.bytes_saved(changes)
-        rows, size = len(changes.rows), changes.bytes
+        rows, size = len(changes.rows) + len(changes.deleted), changes.bytes
         self._gathered.append((term, changes))
         # Whether the gathered changes have added only a few rows.
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
@@ -132,7 +132,7 @@ class StateTable:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
         for _ in range(self._taken):
             _, changes = self._gathered.popleft()
-            self._rows -= len(changes.rows)
+            self._rows -= len(changes.rows) + len(changes.deleted)
             self.bytes_behind -= changes.bytes
         self._taken = 0
         self._look()
@@ -157,19 +157,18 @@ class StateTable:
         # Estimate the table's size from the average size of the changed rows.
         whole = keys <= GATHER_ROWS and keys * self.bytes_behind <= WHOLE_BYTES * self._rows
         term, first = self._gathered[0]
-        changes = msgspec.structs.replace(first, rows=[*first.rows], sessions={**first.sessions}, kept={**first.kept})
-        taken = 1
-        count = len(changes.rows)
+        changes, taken = Changes(), 1
+        changes.absorb(first)
         pages = set() if whole else _pages(changes)
         for last_term, later in islice(self._gathered, 1, None):
             if not (
                 whole
-                or (count < least_rows or changes.bytes < least_bytes)
+                or len(changes.rows) + len(changes.deleted) < least_rows
+                or changes.bytes < least_bytes
                 or (len(pages) < STEP_PAGES and changes.bytes + later.bytes <= STEP_BYTES)
             ):
                 break
             term, taken = last_term, taken + 1
-            count += len(later.rows)
             if not whole:
                 pages |= _pages(later)
             changes.absorb(later)
@@ -186,9 +185,7 @@ class StateTable:
         db = self._db
         if changes.cleared:
             db.execute("DELETE FROM state")
-        # A position is never used again, so a removal is the last change to its row.
-        removed = [row.position for row in changes.rows if row.value is None]
-        last = {row.position: row for row in changes.rows if row.value is not None}
+        last, removed = {row.position: row for row in changes.rows}, changes.removed
         for position in last.keys() & removed:
             del last[position]
         puts: list[StateRow] = [
@@ -223,7 +220,8 @@ class StateTable:
 
 def _pages(changes: Changes) -> set[int]:
     """Estimate which pages of the table these changes are on. Looks only at the first rows if there are many."""
-    return {row.position // PAGE_ROWS for row in changes.rows[: STEP_PAGES * PAGE_ROWS]}
+    rows: Iterable[KeyChange | Item] = chain(changes.rows, changes.deleted)
+    return {row.position // PAGE_ROWS for row in islice(rows, STEP_PAGES * PAGE_ROWS)}
 
 
 # -- loading ----------------------------------------------------------------------------------------------------------

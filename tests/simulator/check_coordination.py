@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from replidict.errors import LockLost
@@ -72,7 +73,7 @@ class CoordinationChecks:
         """Called when an entry is applied for the first time on any node."""
         assert machine.node is not None
         state = machine.node.machine
-        for change in state._told:
+        for change in chain(*state._told_before, state._told):
             if change.kind == "expire":
                 self._gone(decode(change.key))
         locks = state.coordination.locks

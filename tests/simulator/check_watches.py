@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from replidict.machine import commands as cmd
@@ -35,10 +36,11 @@ class WatchChecks:
     def applied(self, machine: Machine, command: bytes, outcome: Outcome) -> None:
         """Called when an entry is applied for the first time on any node."""
         assert machine.node is not None
-        revision = machine.node.machine.revision
+        state = machine.node.machine
+        revision = state.revision
         if revision == len(self.truth) - 1:
             return
-        ended = machine.node.machine._told  # keys that expired or whose lease ended
+        ended = [*chain(*state._told_before, state._told)]  # keys that expired or whose lease ended
         if not isinstance(outcome, BatchApplied):
             self.truth.append(
                 [self._removed(place(each.key), "expire") for each in ended if each.revision == len(self.truth)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -51,8 +52,8 @@ def tell_commands_whole() -> Replacements:
 def tell_in_the_order_of_the_log() -> Replacements:
     """A watcher gets commands that were applied together in the wrong order."""
 
-    def take_told(self: StateMachine) -> list[KeyChange]:
-        return sorted(original(self), key=lambda change: -change.revision)
+    def take_told(self: StateMachine) -> list[list[KeyChange]]:
+        return [sorted(chain(*original(self)), key=lambda change: -change.revision)]
 
     original = StateMachine.take_told
     yield StateMachine, "take_told", take_told
