@@ -335,14 +335,15 @@ Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 """The result of one operation. A str means that the operation was refused. It consists of the name of the error, a
 colon and the error's text."""
 
-_OF_TIME = frozenset(
+OF_TIME = frozenset(
     {Transact, Expiring, Fenced, Expire, OpenLease, RenewLeases, Acquire, PutJob, GiveBackJob, IncrementExpiring}
 )
+"""The operations for which `needs_time` may be true."""
 
 
 def needs_time(operation: Operation | Write) -> bool:
     """Whether the effect of an operation depends on the clock."""
-    if type(operation) not in _OF_TIME:
+    if type(operation) not in OF_TIME:
         return False
     if isinstance(operation, Fenced):
         return needs_time(operation.operation)

@@ -654,12 +654,13 @@ class KeyMap:
             del self.items[key]
             if self.key_index is not None:
                 self._note([(key, item.key, False)])
-            self.note_removals([item])
+            self.note_removal(item)
         return item
 
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
-        self.note_removals(self._pop_all(dict.fromkeys(keys)), kind)
+        for item in self._pop_all(dict.fromkeys(keys)):
+            self.note_removal(item, kind)
 
     def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
         self.revision += 1
@@ -671,15 +672,12 @@ class KeyMap:
         self.readable = at_rest
         return removed
 
-    def note_removals(self, removed: list[Item], kind: Literal["delete", "expire"] = "delete") -> None:
-        """Record that the keys of these items are removed by the current revision. This does not change the map."""
-        self.coordination.forget_keys(item.position for item in removed)
-        revision = self.revision
-        changes = [
-            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
-        ]
-        self._changes.rows += changes
-        self._told += changes
+    def note_removal(self, item: Item, kind: Literal["delete", "expire"] = "delete") -> None:
+        """Record that the current revision removes the key of this item. This does not change the map."""
+        self.coordination.forget_keys((item.position,))
+        change = KeyChange(item.position, item.key, None, self.revision, item.value, kind, item.revision)
+        self._changes.rows.append(change)
+        self._told.append(change)
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""

@@ -37,7 +37,7 @@ _pack = msgspec.msgpack.encode
 
 def key_of(prefix: str, number: int) -> str:
     """Return the key of an entry."""
-    return f"{prefix}{number:0{DIGITS}}"
+    return prefix + str(number).zfill(DIGITS)
 
 
 def number_in(prefix: str, key: object) -> int | None:
@@ -115,7 +115,7 @@ class Series(NamedTuple):
         return self._replace(last=number, gaps=(*self.gaps, *skipped))
 
 
-class JobRecord(msgspec.Struct, array_like=True):
+class JobRecord(msgspec.Struct, array_like=True, gc=False):
     """A job, as stored in its row."""
 
     prefix: str

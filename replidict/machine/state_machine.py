@@ -379,7 +379,8 @@ class StateMachine(KeyMap):
         old = [each for n in beyond if (each := key_of(op.prefix, n)) in self.items]
         if old:
             self.revision += 1
-            self.note_removals([self.items[each] for each in old])
+            for each in old:
+                self.note_removal(self.items[each])
             item = self.make_item(None, encode_key(key), op.value)
             self.show({**dict.fromkeys(old), key: item}, in_place=False)
         else:

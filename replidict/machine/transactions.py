@@ -143,7 +143,7 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
                 leases.attach(item.position, key, expiring.ttl_ms, expiring.lease)
         elif present is not None:
             pending[key] = None
-            keys.note_removals([present])
+            keys.note_removal(present)
     keys.show(pending, in_place=all(step.value is not None for step in steps))
     return keys.revision
 

@@ -649,7 +649,7 @@ class LockRequests:
 
     def _answered(self, request: LockRequest, write: Write, sent: float) -> None:
         write.done = _nothing  # breaks a reference cycle
-        if request.state is not ASKED:
+        if request.over or request.answer is not ASKED:
             return  # the caller has given up
         try:
             result = result_of(write)
@@ -678,14 +678,13 @@ class LockRequests:
     def on_requests_changed(self, numbers: Iterable[int]) -> None:
         """Check these requests, if they are this process's own. The cluster has granted or ended them."""
         if self._requests:
-            for request in map(self._requests.get, numbers):
-                if request is not None:
-                    self._compare(request)
+            for request in filter(None, map(self._requests.get, numbers)):
+                self._compare(request)
 
     def _compare(self, request: LockRequest) -> None:
         """Update a request to match this node's state machine."""
-        state = request.state
-        if state is not HELD and state is not WAITING:
+        state = request.answer
+        if request.over or (state is not HELD and state is not WAITING):
             return
         token, waits = request.standing(self._machine)
         if token is not None:

@@ -67,6 +67,10 @@ REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in 
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
 
 
+_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind, level in cmd.LEVEL_OF.items() if level == 1)}
+"""Frequent operations whose callers check all arguments themselves."""
+
+
 class LeaderRoute(Protocol):
     """Sends commands to the leader."""
 
@@ -189,7 +193,7 @@ class Write:
     ) -> None:
         self.operation, self.size, self.done = operation, size, done
         self.level = cmd.LEVEL_OF[type(operation)]
-        if self.level > 1:  # for operations of level 1, the caller has already checked the arguments
+        if type(operation) not in _CHECKED:
             cmd.check(operation)
         self.result: cmd.Result = None
         self.error: ReplidictError | None = None
@@ -409,13 +413,15 @@ class Proposals:
         """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
         need a feature level that the cluster won't reach soon (rule 7)."""
         writes: list[Write] = []
-        size = 0
+        size = level = 0
         while self._queue:
             try:
                 write = self._queue.popleft()
             except IndexError:
                 break  # another thread has just removed the last write, in `give_up`
-            too_new = write.level > 1 and write.level > self._level.current
+            if write.level > 1:
+                level = level or self._level.current
+            too_new = write.level > (level or 1)
             if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
                 self._refuse([write], NotCommitted(why))
                 continue
@@ -461,7 +467,7 @@ class Proposals:
         for write in batch.writes:
             operations.append(write.operation)
             size += write.size
-            timed = timed or (write.level > 1 and cmd.needs_time(write.operation))
+            timed = timed or (type(write.operation) in cmd.OF_TIME and cmd.needs_time(write.operation))
         kind = cmd.TimedBatch if timed else cmd.Batch
         encode = cmd.encode if size < LARGE else encode_large
         return encode(kind(self._session, batch.sequence, acknowledged, operations))
