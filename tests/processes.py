@@ -219,6 +219,10 @@ class Process:
         return self._child is not None and self._child.alive
 
     @property
+    def is_open(self) -> bool:
+        return self._child is not None and self._child.greeting.done()
+
+    @property
     def pid(self) -> int:
         """The process id, or 0 if there is no process."""
         return 0 if self._child is None else self._child.pid

@@ -2,7 +2,8 @@
 
 Rules:
 
-1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight.
+1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs
+   a commit on every node, so a further one is sent only if it has as many writes as are in flight already.
 2. A batch has a sequence number in this process's session. Until the batch is applied here, it is sent again,
    unchanged, whenever the leader or the connection to it has changed. The state machine applies it only once, and keeps
    the results.
@@ -51,7 +52,7 @@ from replidict.options import Options
 from replidict.storage.large_values import stored_by, stores_value
 
 WINDOW = 4
-"""The maximum number of batches in flight. With a higher limit, each batch would contain fewer writes."""
+"""The maximum number of batches in flight."""
 
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
@@ -354,6 +355,8 @@ class Proposals:
             if (batch.sent_by != route or batch.sent_at < again) and not self._send(batch, route, now):
                 return
         while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
+            if self._in_flight and len(self._queue) < sum([len(batch.writes) for batch in self._in_flight.values()]):
+                break  # rule 1
             gathered = self._gather()
             if gathered is None or not self._send(gathered, route, now):
                 return

@@ -52,6 +52,11 @@ class Faults:
         self.kinds["replace one"] = lambda: self._replace(self._rng.choice(self._nodes))
         return self
 
+    def with_a_kill_each_second(self) -> Faults:
+        """Also kill the leader and another node in turn, each second, without waiting until all nodes serve again."""
+        self.kinds["kill each second"] = self._kill_each_second
+        return self
+
     def only(self, *kinds: str) -> Faults:
         """Use only these kinds of faults."""
         self.kinds = {kind: self.kinds[kind] for kind in kinds}
@@ -75,6 +80,17 @@ class Faults:
             self._last()
             for node in nodes:
                 node.start(wait=False)
+
+    def _kill_each_second(self) -> None:
+        for number in range(10):
+            due = time.monotonic() + 1.0
+            leaders = [node for node in self._nodes if node.is_open and node.status().get("is_leader")]
+            node = self._rng.choice(leaders if leaders and number % 2 else self._nodes)
+            with self._for_a_while([node]):
+                self.deaths[node.pid] = time.monotonic()
+                node.kill()
+                node.start(wait=False)
+            time.sleep(max(due - time.monotonic(), 0.0))
 
     def _pause(self, nodes: list[Process]) -> None:
         with self._for_a_while(nodes):

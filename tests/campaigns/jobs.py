@@ -85,7 +85,7 @@ def run(
     """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
     injected for `seconds`."""
     with Campaign(__name__, root, seed, say, (0.3,) if plan else (0.5, 1.0), options={"log_retain": 500}) as campaign:
-        campaign.faults.only(*FAULTS)
+        campaign.faults.only(*FAULTS).with_a_kill_each_second()
         campaign.run(seconds, plan)
         try:
             content = equal_copies(campaign.nodes)
