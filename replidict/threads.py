@@ -249,6 +249,8 @@ class OwnThread:
     def start(self) -> None:
         """Start the thread, unless it has already been started. Raises `RuntimeError` if no thread can be started. The
         caller may then try again."""
+        if not self._to_start:
+            return
         taken: deque[threading.Thread] = deque()
         try:
             taken.extend(map(call, [self._to_start.pop]))  # one call into C, which no signal can interrupt

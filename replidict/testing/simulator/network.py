@@ -508,6 +508,7 @@ class SimulatedTransport(Transport):
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True
         if node.id in self._live:
+            self._network.cut(self._live[node.id])  # it is replaced, and its other end must notice that
             self._onNodeDisconnected(node)
         self._live[node.id] = connection
         self._onNodeConnected(node)
