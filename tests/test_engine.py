@@ -100,6 +100,23 @@ def test_a_backlog_is_applied_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(seen) > 5 and {later - earlier for earlier, later in pairwise(seen[1:])} == {4}, seen
 
 
+def test_few_writes_wait_for_many_in_flight() -> None:
+    """A further batch is sent only when it is as large as those in flight, or when they are answered."""
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        assert leader.node is not None
+        first = put(leader, 0)
+        until(cluster, lambda: first.answered, "the session is open")
+        writes, sent = [], []
+        for count in (2, 1, 1, 1):
+            writes += [put(leader, len(writes) + number + 1) for number in range(count)]
+            leader.node.proposals.step()
+            sent.append(sum(write.sent for write in writes))
+        assert sent == [2, 2, 4, 4]
+        until(cluster, lambda: all(write.answered for write in writes), "all are written")
+
+
 def test_a_read_does_not_wait_for_a_silent_follower() -> None:
     """If the follower that the leader asks first is silent, the others are asked long before the next heartbeat."""
     with new_cluster(1, 3, Options()) as cluster:
