@@ -285,9 +285,8 @@ class ReplidictJobStore(BaseJobStore):
     @override
     def add_job(self, job: Job) -> None:
         with _refusing(job, self._pickle):
-            added = self._d.add(self._prefix + job.id, self._stored(job))
-        if not added:
-            raise ConflictingIdError(job.id)
+            if not self._d.add(self._prefix + job.id, self._stored(job)):
+                raise ConflictingIdError(job.id)
 
     @override
     def update_job(self, job: Job) -> None:

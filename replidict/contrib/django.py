@@ -138,10 +138,8 @@ class ReplidictCache(BaseCache):
             self._dict.delete_many(pairs)
             return []
         self._make_room(pairs)
-        written = []
-        for key, stored in pairs.items():
-            with self._refusing:
-                written.append(self._dict.submit(key, stored, ttl=ttl))
+        with self._refusing:
+            written = [self._dict.submit(key, stored, ttl=ttl) for key, stored in pairs.items()]
         for each in written:
             each.result()
         return []

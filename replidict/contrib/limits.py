@@ -75,6 +75,7 @@ class ReplidictStorage(
     """
 
     STORAGE_SCHEME = ["replidict"]  # noqa: RUF012 -- as `limits` declares it
+    base_exceptions = ReplidictError
 
     def __init__(
         self,
@@ -118,11 +119,6 @@ class ReplidictStorage(
     def _all(self) -> list[str]:
         """Return all keys of this storage."""
         return [key for key in self._open() if isinstance(key, str) and key.startswith(self._prefix)]
-
-    @property
-    @override
-    def base_exceptions(self) -> type[Exception]:
-        return ReplidictError
 
     # -- fixed windows ------------------------------------------------------------------------------------------------
 
@@ -226,6 +222,7 @@ class AsyncReplidictStorage(
     """`ReplidictStorage` for `limits.aio`. It has the same arguments, and its URI is `async+replidict:///DIRECTORY`."""
 
     STORAGE_SCHEME = ["async+replidict"]  # noqa: RUF012 -- as `limits` declares it
+    base_exceptions = ReplidictError
 
     def __init__(
         self,
@@ -251,11 +248,6 @@ class AsyncReplidictStorage(
         # Wait until this process has a copy of the dict. No value is stored under the bare prefix, so none is decoded.
         await a.get(self._sync._prefix, timeout=self._timeout)
         return a
-
-    @property
-    @override
-    def base_exceptions(self) -> type[Exception]:
-        return ReplidictError
 
     @override
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:

@@ -45,11 +45,9 @@ def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
         ReplidictError: As for `ReplicatedDict`.
     """
     path = arguments["path"]
-    found = _opened.get(path)
-    if found is None:
+    if (found := _opened.get(path)) is None:
         with _opening:
-            found = _opened.get(path)
-            if found is None:
+            if (found := _opened.get(path)) is None:
                 found = _opened[path] = arguments, ReplicatedDict(**arguments)
     if found[0] is not arguments and found[0] != arguments:
         names = ", ".join(name for name in arguments if arguments[name] != found[0][name])

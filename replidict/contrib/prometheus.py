@@ -38,6 +38,7 @@ COUNTERS = {
     "entries_deleted": "Log entries that conflicted with a leader's",
     "entries_resent": "Log entries that this leader sent more than once",
 }
+_CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
 
 
 class Collector(registry.Collector):
@@ -68,20 +69,16 @@ class Collector(registry.Collector):
             yield GaugeMetricFamily(f"replidict_{name}", meaning, value=getattr(status, name))
         for name, meaning in COUNTERS.items():
             yield CounterMetricFamily(f"replidict_{name}", meaning, getattr(status, name))
-        if status.room_bytes is not None:
-            yield GaugeMetricFamily(
-                "replidict_room_bytes", "Bytes that this node may still store on its disk", status.room_bytes
-            )
-        if status.certificate_ends is not None:
-            yield GaugeMetricFamily(
-                "replidict_certificate_end_time_seconds",
-                "When this node's certificate ends, in seconds since the epoch",
-                status.certificate_ends,
-            )
-        yield GaugeMetricFamily("replidict_lock_waiters", "Requests that wait for a lock or a permit", status.waiting)
-        yield GaugeMetricFamily("replidict_has_leader", "Whether this node knows a leader", status.leader is not None)
-        yield GaugeMetricFamily("replidict_peers", "Other members", len(status.peers))
-        yield GaugeMetricFamily("replidict_peers_connected", "Other members it is connected to", len(status.connected))
+        for name, meaning, value in (
+            ("room_bytes", "Bytes that this node may still store on its disk", status.room_bytes),
+            ("certificate_end_time_seconds", _CERTIFICATE, status.certificate_ends),
+            ("lock_waiters", "Requests that wait for a lock or a permit", status.waiting),
+            ("has_leader", "Whether this node knows a leader", status.leader is not None),
+            ("peers", "Other members", len(status.peers)),
+            ("peers_connected", "Other members it is connected to", len(status.connected)),
+        ):
+            if value is not None:
+                yield GaugeMetricFamily(f"replidict_{name}", meaning, value)
         role = GaugeMetricFamily("replidict_role", "1 for the role of this node, 0 for the others", labels=["role"])
         for each in ROLES:
             role.add_metric([each], each == status.role)

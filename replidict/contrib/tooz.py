@@ -349,13 +349,13 @@ class ReplidictLock(locking.Lock):
 
 
 def _is_held(lock: Lock | None) -> bool:
-    held = None if lock is None else lock.held
+    if lock is None or (held := lock.held) is None:
+        return False
     try:
-        if held is not None:
-            held.check()
+        held.check()
     except LockLost:
         return False
-    return held is not None
+    return True
 
 
 def _released(lock: Lock) -> bool:
