@@ -1,4 +1,4 @@
-"""Helpers for tests of the HTTP API: an app that is called without a network, and a check of error responses."""
+"""Helpers for tests of the HTTP API: a dict, clients and servers for it, and a check of error responses."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import pytest
 from starlette.testclient import TestClient
 
 from replidict import Options, ReplicatedDict
 from replidict.http.app import asgi
 from replidict.http.problems import PROBLEMS
+from replidict.http.server import HttpServer, listening
 from tests.clusters import Dict
 
 BASE = "http://localhost:8001"
+OPTIONS = Options(durability="process")
 
 
 def path_of(key: str) -> str:
@@ -30,18 +33,36 @@ def client_of(d: Dict, *, token: str | None = None) -> Iterator[TestClient]:
 
 
 @contextmanager
-def store(
-    root: Path,
-    *,
-    token: str | None = None,
-    options: Options = Options(durability="process"),  # noqa: B008 -- frozen
-) -> Iterator[tuple[Dict, TestClient]]:
-    """Open a dict, and a client of the app that serves it."""
-    with (
-        ReplicatedDict[Any, Any](root / "d", options=options) as d,
-        client_of(d, token=token) as client,
-    ):
-        yield d, client
+def serving(d: Dict, *, token: str | None = None, port: int = 0) -> Iterator[tuple[int, HttpServer]]:
+    """Serve the dict, by default on a free port. Yields the port and the server."""
+    bound = listening(f":{port}")
+    served = HttpServer(asgi(d, token=token), bound, OPTIONS)
+    served.start()
+    try:
+        yield bound.getsockname()[1], served
+    finally:
+        served.stop()
+        served.wait()
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d:
+        yield d
+
+
+@pytest.fixture
+def client(d: Dict) -> Iterator[TestClient]:
+    """A client that calls the app for `d` without a network."""
+    with client_of(d) as client:
+        yield client
+
+
+@pytest.fixture
+def port(d: Dict) -> Iterator[int]:
+    """The port of a server for `d`."""
+    with serving(d) as (port, _):
+        yield port
 
 
 def assert_problem(response: Any, name: str | None, status: int | None = None) -> str:

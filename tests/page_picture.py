@@ -16,8 +16,8 @@ from pathlib import Path
 
 from selenium import webdriver
 
-from tests.serving import ROOT, Serve, all_closed
-from tests.test_http_serve import is_ready, leader_of
+from tests.serving import ROOT
+from tests.test_http_serve import leader_of, three
 from tests.test_page_browser import chromium_runs
 
 WIDTH = 1040
@@ -54,17 +54,8 @@ def take(driver: webdriver.Chrome, to: Path) -> None:
 
 def main(seconds: float = 300.0) -> None:
     """Run three nodes, and three processes that share one of them. Halfway, kill the leader to cause an election."""
-    ways = ["--bootstrap", *["--join localhost:7001"] * 2]
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as end:
-        nodes = [
-            Serve(Path(scratch), f"node{n}", *f"--addr localhost:700{n} --http :800{n} {way}".split())
-            for n, way in enumerate(ways, 1)
-        ]
-        end.enter_context(all_closed(nodes))
-        urls = [f"http://localhost:800{n}" for n in (1, 2, 3)]
-        for node, url in zip(nodes, urls, strict=True):
-            node.start()
-            is_ready(url)
+        nodes, urls = end.enter_context(three(Path(scratch), ["7001", "7002", "7003"], ["8001", "8002", "8003"]))
         for number in range(3):
             worker = subprocess.Popen([sys.executable, "-c", WORKER, str(number)], cwd=scratch)
             end.callback(worker.wait)
@@ -74,9 +65,8 @@ def main(seconds: float = 300.0) -> None:
         leader = nodes[leader_of(urls)]
         leader.end(signal.SIGKILL)
         leader.start()
-        driver = end.enter_context(
-            chromium_runs()
-        )  # start it long before the picture, because that keeps both processors busy
+        # Start the browser long before the picture, because starting it keeps both processors busy.
+        driver = end.enter_context(chromium_runs())
         driver.get(urls[1])
         time.sleep(seconds / 2)
         take(driver, ROOT / "docs" / "page.png")

@@ -65,19 +65,6 @@ class Serve:
         self._process = None
         return exit_status
 
-    def run(self) -> tuple[int, str]:
-        """Run a command that exits at once. Returns its exit status and output."""
-        done = subprocess.run(
-            self._command,
-            cwd=self._root,
-            env=environment(self._environment),
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        return done.returncode, done.stdout + done.stderr
-
     def close(self) -> None:
         if self._process is not None:
             self._process.kill()
@@ -88,6 +75,12 @@ def environment(more: dict[str, str]) -> dict[str, str]:
     """Return the environment variables without those of replidict, plus `more`."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("REPLIDICT_")}
     return kept | {"PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error"} | more
+
+
+def run(*arguments: str, cwd: Path = ROOT, variables: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    """Run `replidict` with these arguments and environment variables, and capture its output."""
+    env = environment(variables or {})
+    return subprocess.run([COMMAND, *arguments], cwd=cwd, env=env, capture_output=True, text=True, timeout=60)
 
 
 def curl(*arguments: str) -> str:

@@ -20,8 +20,8 @@ from kubernetes_validate import validate
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.server.open_node import FAREWELL
 from tests.clusters import wait_until
-from tests.serving import COMMAND, ROOT, Serve, all_closed, code, curl, environment
-from tests.test_http_serve import ports
+from tests.serving import ROOT, Serve, all_closed, code, curl, run
+from tests.test_http_serve import is_ready, ports
 
 DEPLOY = ROOT / "deploy"
 SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
@@ -40,13 +40,17 @@ def on_loopback(text: str, root: Path, raft: list[str]) -> str:
     return text.replace("/secrets/", f"{root}/secrets/")
 
 
+def make_secrets(folder: Path, name: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["sh", DEPLOY / "secrets.sh", folder, name], capture_output=True, text=True)
+
+
 def test_three_nodes_with_tls(tmp_path: Path) -> None:
     """The commands of the compose file start three nodes, which trust only each other, by the certificates of
     secrets.sh. With the token, a write on one can be read on another. A node that was stopped comes back."""
     secrets = tmp_path / "secrets"
     made = []
     for _ in range(2):  # the second run keeps the existing files
-        subprocess.run(["sh", DEPLOY / "secrets.sh", secrets, "localhost"], check=True, capture_output=True)
+        assert make_secrets(secrets, "localhost").returncode == 0
         made.append({file.name: file.read_bytes() for file in secrets.iterdir()})
     assert made[0] == made[1]
     assert {stat.S_IMODE(file.stat().st_mode) for file in secrets.glob("*.key")} == {0o600}
@@ -66,18 +70,17 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
             node.start()
         urls = [f"http://localhost:{port}" for port in http]
         for url in urls:
-            wait_until(lambda url=url: code(f"{url}/readyz") == 200, f"{url} is ready", 60)  # type: ignore[misc]
+            is_ready(url)
         token = f"Authorization: Bearer {(secrets / 'token').read_text().strip()}"
         assert code("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == 401
         assert code("-X", "PUT", "-d", "distributed", "-H", token, f"{urls[0]}/kv/hello") == 204
         assert curl("-H", token, f"{urls[2]}/kv/hello?consistency=linearizable") == "distributed"
         assert len(json.loads(curl("-H", token, f"{urls[1]}/members"))["members"]) == 3
 
-        asks = [COMMAND, "get", "hello", "--node", f"localhost:{raft[1]}"]
-        known = subprocess.run(asks, env=environment(settings), capture_output=True, text=True, check=True)
-        assert known.stdout == "distributed\n"
-        unknown = subprocess.run(asks, env=environment({}), capture_output=True, text=True, check=False)
-        assert unknown.returncode != 0
+        asks = ["get", "hello", "--node", f"localhost:{raft[1]}"]
+        known = run(*asks, variables=settings)
+        assert (known.returncode, known.stdout) == (0, "distributed\n")
+        assert run(*asks).returncode != 0
 
         probe = SERVICES["node2"]["healthcheck"]["test"]
         probe = [part.replace("localhost:8001", f"localhost:{http[1]}") for part in probe[1:]]
@@ -90,26 +93,21 @@ def test_three_nodes_with_tls(tmp_path: Path) -> None:
 
 def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
     """Without ca.key, secrets.sh fails. When the key is back, a second run makes the missing certificate."""
-
-    def make(name: str) -> int:
-        return subprocess.run(["sh", DEPLOY / "secrets.sh", tmp_path, name], capture_output=True).returncode
-
-    assert make("first") == 0
+    assert make_secrets(tmp_path, "first").returncode == 0
     key = (tmp_path / "ca.key").rename(tmp_path / "away")
-    assert make("second") != 0
+    assert make_secrets(tmp_path, "second").returncode != 0
     key.rename(tmp_path / "ca.key")
-    assert make("second") == 0
+    assert make_secrets(tmp_path, "second").returncode == 0
     assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
 
 
 @pytest.mark.parametrize("gone", ["ca.pem", "node.key"])
 def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
     """secrets.sh never overwrites the authority's key, and doesn't report success for a certificate without its key."""
-    command = ["sh", str(DEPLOY / "secrets.sh"), str(tmp_path), "node"]
-    subprocess.run(command, check=True, capture_output=True)
+    assert make_secrets(tmp_path, "node").returncode == 0
     (tmp_path / gone).unlink()
     before = {file: file.read_bytes() for file in tmp_path.iterdir()}
-    refused = subprocess.run(command, capture_output=True, text=True)
+    refused = make_secrets(tmp_path, "node")
     assert refused.returncode == 1 and f"{gone} is missing" in refused.stderr
     assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
 

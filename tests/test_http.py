@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-from collections.abc import Iterator
 from decimal import Decimal
 from itertools import product
 from pathlib import Path
@@ -23,24 +22,16 @@ from replidict.http.app import METHODS, ROUTES, asgi
 from replidict.http.problems import PROBLEMS, problem_of
 from replidict.machine.codec import encode, encode_key
 from tests.clusters import Dict, free_addresses, open_member, wait_until
-from tests.http_support import BASE, assert_problem, client_of, path_of, store
-
-Opened = tuple[Dict, TestClient]
-
-
-@pytest.fixture
-def opened(tmp_path: Path) -> Iterator[Opened]:
-    with store(tmp_path) as both:
-        yield both
-
+from tests.http_support import BASE, assert_problem, client_of, path_of
+from tests.http_support import client as client
+from tests.http_support import d as d
 
 # -- values ---------------------------------------------------------------------------------------------------------
 
 
-def test_bodies_are_text_or_bytes(opened: Opened) -> None:
+def test_bodies_are_text_or_bytes(d: Dict, client: TestClient) -> None:
     """A UTF-8 body is stored as a str. Any other body is stored as bytes, and so is one that is sent as
     application/octet-stream. GET returns the same bytes."""
-    d, client = opened
     form, stream = "application/x-www-form-urlencoded", "Application/Octet-Stream; x=y"
     for body, sent_as, kind, content_type in (
         (b"distributed", form, str, "text/plain; charset=utf-8"),
@@ -57,9 +48,9 @@ def test_bodies_are_text_or_bytes(opened: Opened) -> None:
         assert (response.content, response.headers["Content-Type"]) == (body, content_type)
 
 
-def test_the_dict_may_be_one_for_coroutines(tmp_path: Path) -> None:
+def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
     """`asgi` also accepts the dict that `replidict.aio.open` returns. Anything else raises `TypeError` at once."""
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d, TestClient(asgi(d.aio), base_url=BASE) as client:
+    with TestClient(asgi(d.aio), base_url=BASE) as client:
         assert client.put("/kv/k", content="v").status_code == 204
         assert d == {"k": "v"}
         assert client.get("/kv/k").text == "v"
@@ -69,9 +60,9 @@ def test_the_dict_may_be_one_for_coroutines(tmp_path: Path) -> None:
             asgi(wrong)
 
 
-def test_a_sub_dict_is_all_that_its_clients_reach(tmp_path: Path) -> None:
+def test_a_sub_dict_is_all_that_its_clients_reach(d: Dict) -> None:
     """Clients see only the keys under the prefix, and without the prefix. That includes listings and transactions."""
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d, TestClient(asgi(d.sub("p/")), base_url=BASE) as client:
+    with TestClient(asgi(d.sub("p/")), base_url=BASE) as client:
         d.update({"a": "secret", "p/b": 1})
         assert client.get("/kv").json() == {"keys": ["b"], "next": None}
         assert client.get("/kv?limit=1&after=a").json()["keys"] == ["b"]
@@ -82,10 +73,9 @@ def test_a_sub_dict_is_all_that_its_clients_reach(tmp_path: Path) -> None:
         assert client.post("/transaction", json=stale).json()["keys"] == ["a"]
 
 
-def test_other_values_are_shown_as_json(opened: Opened) -> None:
+def test_other_values_are_shown_as_json(d: Dict, client: TestClient) -> None:
     """GET returns values of other types, which Python programs wrote, as JSON, and a bytearray as its bytes. It refuses
     values that JSON can't represent exactly, such as NaN or a dict whose keys are numbers."""
-    d, client = opened
     values: list[tuple[Any, str]] = [
         (None, "null"),
         (True, "true"),
@@ -120,9 +110,8 @@ def test_other_values_are_shown_as_json(opened: Opened) -> None:
 # -- keys -----------------------------------------------------------------------------------------------------------
 
 
-def test_keys_are_any_text(opened: Opened) -> None:
+def test_keys_are_any_text(d: Dict, client: TestClient) -> None:
     """A key is the part of the path after /kv/, percent-decoded once."""
-    d, client = opened
     for key in ("a/b", "/", "//a//", "", ".", "..", "a/../b", "ä", "a b", "a+b", "%2F", "?", "#", "\n", "a\n", "\0"):
         assert client.put(path_of(key), content="v").status_code == 204
         assert d.snapshot() == {key: "v"}
@@ -130,9 +119,8 @@ def test_keys_are_any_text(opened: Opened) -> None:
         assert client.delete(path_of(key)).status_code == 204
 
 
-def test_keys_that_are_no_text(opened: Opened) -> None:
+def test_paths_name_only_text_keys(d: Dict, client: TestClient) -> None:
     """Paths only name keys of type str: a path that is not UTF-8 is refused, and /kv/1 is not the number 1."""
-    d, client = opened
     d.update({"\ufffd": "other", "a\ufffd": "other", 1: "number"})
     for method, path in product(["GET", "PUT", "DELETE"], ["/kv/%ff", "/kv/a%C3", "/kv/%ed%a0%80"]):
         assert_problem(client.request(method, path), "bad-argument", 400)
@@ -144,7 +132,7 @@ def test_keys_that_are_no_text(opened: Opened) -> None:
 def test_long_keys(tmp_path: Path) -> None:
     """A key may be as long as the dict allows; one byte more is refused with 414."""
     options = Options(max_key_bytes=1000)
-    with store(tmp_path, options=options) as (_, client):
+    with ReplicatedDict[Any, Any](tmp_path, options=options) as d, client_of(d) as client:
         most = "ä" * 498 + "a"
         assert len(encode_key(most)) == options.max_key_bytes
         for method in ("PUT", "GET", "DELETE"):
@@ -152,10 +140,9 @@ def test_long_keys(tmp_path: Path) -> None:
             assert_problem(client.request(method, path_of(most + "a"), content=b"v"), "key-too-long", 414)
 
 
-def test_largest_values(opened: Opened) -> None:
+def test_largest_values(d: Dict, client: TestClient) -> None:
     """A value may be as large as the dict allows; one byte more is refused with 413, with or without a
     Content-Length."""
-    d, client = opened
     most = b"x" * (Options().max_value_bytes - 5)
     assert len(encode(most)) == Options().max_value_bytes
     assert client.put("/kv/k", content=most).status_code == 204
@@ -168,10 +155,9 @@ def test_largest_values(opened: Opened) -> None:
 # -- conditions -----------------------------------------------------------------------------------------------------
 
 
-def test_a_put_on_condition(opened: Opened) -> None:
+def test_a_conditional_put(d: Dict, client: TestClient) -> None:
     """With `If-Match`, PUT replaces only the value that has this ETag. With `If-None-Match: *`, it only creates keys.
     An ETag that is outdated, weak or invalid matches nothing, and nothing is written."""
-    d, client = opened
     first = client.put("/kv/k", content="a").headers["ETag"]
     assert first == client.get("/kv/k").headers["ETag"] == '"1"'
     assert client.put("/kv/k", content="b", headers={"If-Match": first}).status_code == 204
@@ -183,10 +169,9 @@ def test_a_put_on_condition(opened: Opened) -> None:
     assert d == {"k": "b", "new": "c"}
 
 
-def test_conditions_that_are_none(opened: Opened) -> None:
+def test_malformed_conditions(d: Dict, client: TestClient) -> None:
     """A malformed condition is refused, not ignored. The error shows an example, because the quotes are easily
     forgotten."""
-    d, client = opened
     d["k"] = "a"
     texts = ["1", "", '"1', '"1" "2"', "'1'", '*, "1"', 'w/"1"']
     for text, method, name in product(texts, ["GET", "PUT", "DELETE"], ["If-Match", "If-None-Match"]):
@@ -194,9 +179,8 @@ def test_conditions_that_are_none(opened: Opened) -> None:
     assert d == {"k": "a"}
 
 
-def test_get_if_none_match(opened: Opened) -> None:
+def test_get_if_none_match(d: Dict, client: TestClient) -> None:
     """GET with `If-None-Match` returns 304 without a body if the ETag is current, and the value otherwise."""
-    d, client = opened
     d["k"] = "a"
     for tags in ('"1"', '"7", "1"', 'W/"1"', "*"):
         response = client.get("/kv/k", headers={"If-None-Match": tags})
@@ -206,9 +190,8 @@ def test_get_if_none_match(opened: Opened) -> None:
         assert_problem(client.get("/kv/absent", headers={"If-None-Match": tags}), "key-absent")
 
 
-def test_get_if_match(opened: Opened) -> None:
+def test_get_if_match(d: Dict, client: TestClient) -> None:
     """GET with `If-Match` returns the value only if it has this ETag."""
-    d, client = opened
     d["k"] = "a"
     for tags in ('"1"', "*", '"2", "1"'):
         assert client.get("/kv/k", headers={"If-Match": tags}).text == "a"
@@ -216,18 +199,16 @@ def test_get_if_match(opened: Opened) -> None:
     assert_problem(client.get("/kv/absent", headers={"If-Match": "*"}), "precondition-failed", 412)
 
 
-def test_an_etag_that_a_proxy_has_made_weak(opened: Opened) -> None:
+def test_an_etag_that_a_proxy_has_made_weak(d: Dict, client: TestClient) -> None:
     """A weak ETag never satisfies `If-Match`. The error says where it comes from, and what to send instead."""
-    d, client = opened
     d["k"] = "a"
     for method in ("GET", "PUT"):
         response = client.request(method, "/kv/k", headers={"If-Match": 'W/"1"'})
         assert "without the W/" in assert_problem(response, "precondition-failed", 412)
 
 
-def test_what_cannot_be_done_in_one_step_is_refused(opened: Opened) -> None:
+def test_what_cannot_be_done_in_one_step_is_refused(d: Dict, client: TestClient) -> None:
     """A condition that can't be checked atomically with the write is refused, and nothing is written."""
-    d, client = opened
     d["k"] = "a"
     refused: list[tuple[str, Any, str]] = [
         ("DELETE", {"If-Match": '"1"'}, "conditional-delete"),
@@ -251,9 +232,8 @@ def test_what_cannot_be_done_in_one_step_is_refused(opened: Opened) -> None:
 # -- consistency ----------------------------------------------------------------------------------------------------
 
 
-def test_reads(opened: Opened) -> None:
+def test_reads(d: Dict, client: TestClient) -> None:
     """Every kind of read returns the value, or 404 if the key is absent. HEAD returns the headers of GET."""
-    d, client = opened
     d["k"] = "a"
     for query in ("", "?consistency=local", "?consistency=linearizable", "?max_staleness=0.5"):
         assert client.get(f"/kv/k{query}").text == "a"
@@ -263,9 +243,8 @@ def test_reads(opened: Opened) -> None:
     assert (head.status_code, head.headers["Content-Length"], head.headers["ETag"]) == (200, "1", '"1"')
 
 
-def test_parameters_that_make_no_sense(opened: Opened) -> None:
+def test_invalid_parameters(client: TestClient) -> None:
     """Parameters that are invalid, unknown or repeated are refused, not ignored. A path that takes none says so."""
-    client = opened[1]
     queries = [
         "consistency=strong", "consistency=", "max_staleness=-1", "max_staleness=nan", "max_staleness=inf",
         "max_staleness=1_0", "max_staleness=", "timeout=61", "timeout=x", "timeout=-0.1", "timeout=1&timeout=1",
@@ -285,10 +264,9 @@ def test_parameters_that_make_no_sense(opened: Opened) -> None:
 # -- listings -------------------------------------------------------------------------------------------------------
 
 
-def test_listing(opened: Opened) -> None:
+def test_listing(d: Dict, client: TestClient) -> None:
     """Keys are listed by prefix, in the order of their code points, page by page. Keys that have no URL are left
     out."""
-    d, client = opened
     texts = ["b", "a/2", "a/1", "", "a", "ä", "𝄞", "\uffff", "a\n"]
     d.update(dict.fromkeys([*texts, 7, b"a", ("a",), None, "a\ud800"], 1))
     assert client.get("/kv").json() == {"keys": sorted(texts), "next": None}
@@ -300,9 +278,8 @@ def test_listing(opened: Opened) -> None:
     assert client.get("/kv").headers["Content-Type"] == "application/json"
 
 
-def test_a_page_is_never_huge(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_is_never_huge(d: Dict, client: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page of long keys ends early, and the next page continues after its last key."""
-    d, client = opened
     monkeypatch.setattr(app_module, "MAX_PAGE_BYTES", 1000)
     d.update({f"{number}" * 600: 1 for number in range(5)})
     first = client.get("/kv").json()
@@ -315,9 +292,8 @@ def test_a_page_is_never_huge(opened: Opened, monkeypatch: pytest.MonkeyPatch) -
 # -- transactions and increments ------------------------------------------------------------------------------------
 
 
-def test_a_transaction(opened: Opened) -> None:
+def test_a_transaction(d: Dict, client: TestClient) -> None:
     """If all comparisons hold, all operations are applied as one revision. Values are JSON."""
-    d, client = opened
     first = d.set("a", "x")
     d["n"] = 5
     asked = {
@@ -336,9 +312,8 @@ def test_a_transaction(opened: Opened) -> None:
     assert client.get("/kv/n").headers["ETag"] == f'"{d.revision}"'
 
 
-def test_a_conflict(opened: Opened) -> None:
+def test_a_conflict(d: Dict, client: TestClient) -> None:
     """If one comparison fails, nothing is written, and the response names the key."""
-    d, client = opened
     old = d.set("a", 1)
     d["a"] = 1
     for compare in ({"key": "a", "absent": True}, {"key": "a", "revision": old}, {"key": "b", "revision": 0}):
@@ -349,10 +324,9 @@ def test_a_conflict(opened: Opened) -> None:
     assert d == {"a": 1}
 
 
-def test_what_is_no_transaction(opened: Opened) -> None:
+def test_invalid_transactions(d: Dict, client: TestClient) -> None:
     """An invalid transaction, or one that is too large for a command, is refused with a reason, and nothing is
     written."""
-    d, client = opened
     for body in (
         b"",
         b"[]",
@@ -383,10 +357,9 @@ def test_what_is_no_transaction(opened: Opened) -> None:
     assert d == {}
 
 
-def test_increment(opened: Opened) -> None:
+def test_increment(d: Dict, client: TestClient) -> None:
     """POST adds to a number, which starts at `default`, and returns the sum as GET would. An increment that is not a
     JSON number is refused."""
-    d, client = opened
     assert client.post("/kv/n?increment=1").text == "1"
     assert client.post("/kv/n?increment=-3").text == "-2"
     assert client.post("/kv/f?increment=0.5&default=2").json() == 2.5
@@ -399,9 +372,8 @@ def test_increment(opened: Opened) -> None:
     assert d == {"n": -2, "f": 2.5, "big": 10**30}
 
 
-def test_what_can_not_be_incremented(opened: Opened) -> None:
+def test_what_can_not_be_incremented(d: Dict, client: TestClient) -> None:
     """If the value is not a number, or the sum would be too large, the response is 409, and nothing is written."""
-    d, client = opened
     d.update({"t": "5", "huge": 1.7e308})
     asked = {"operations": [{"op": "set", "key": "x", "value": 1}, {"op": "increment", "key": "t"}]}
     assert "'t'" in assert_problem(client.post("/transaction", json=asked), "not-a-number", 409)
@@ -413,10 +385,9 @@ def test_what_can_not_be_incremented(opened: Opened) -> None:
 # -- expiry and locks -----------------------------------------------------------------------------------------------
 
 
-def test_a_ttl(opened: Opened) -> None:
+def test_a_ttl(d: Dict, client: TestClient) -> None:
     """PUT with `ttl=` makes a key expire, with or without a condition, and GET returns the remaining time. PUT without
     it makes the key permanent. An invalid ttl is refused."""
-    d, client = opened
     assert client.put("/kv/k?ttl=900", content="v").status_code == 204
     assert 800 < float(client.get("/kv/k").headers["Expires-In"]) <= 900.1
     etag = client.put("/kv/k", content="v").headers["ETag"]
@@ -429,9 +400,8 @@ def test_a_ttl(opened: Opened) -> None:
         assert_problem(client.put(f"/kv/k?ttl={wrong}", content="v"), "bad-argument", 400)
 
 
-def test_locks(opened: Opened) -> None:
+def test_locks(d: Dict, client: TestClient) -> None:
     """GET /locks lists locks and their holders. The metrics count leases, locks, waiters and expired keys."""
-    d, client = opened
     assert client.get("/locks").json() == {"locks": []}
     with d.lock("report", info="nightly") as held:
         (lock,) = client.get("/locks").json()["locks"]
@@ -447,9 +417,8 @@ def test_locks(opened: Opened) -> None:
 # -- the node -------------------------------------------------------------------------------------------------------
 
 
-def test_status_and_members(opened: Opened) -> None:
+def test_status_and_members(d: Dict, client: TestClient) -> None:
     """/status returns the result of `status()`, and /members that of `members()`."""
-    d, client = opened
     assert d.wait_ready()  # nothing changes after this
     assert client.get("/status").json() == json.loads(json.dumps(vars(d.status())))
     [member] = client.get("/members").json()["members"]
@@ -457,9 +426,8 @@ def test_status_and_members(opened: Opened) -> None:
     assert set(member) == set(vars(d.members()[0]))
 
 
-def test_probes(opened: Opened) -> None:
+def test_probes(d: Dict, client: TestClient) -> None:
     """A running node is healthy, and ready if it has a leader. A stopped node is neither."""
-    d, client = opened
     assert client.get("/healthz").json() == {"status": "ok"}
     assert client.get("/readyz").json() == {"status": "ready"}
     d.close()
@@ -516,10 +484,9 @@ def test_every_error_has_its_answer() -> None:
 # -- errors of the framework ----------------------------------------------------------------------------------------
 
 
-def test_bad_paths_and_methods(opened: Opened) -> None:
+def test_bad_paths_and_methods(d: Dict, client: TestClient) -> None:
     """An unknown path is 404, with a list of the paths. A method that the path doesn't support is 405, with those it
     does."""
-    d, client = opened
     for path in ("/page", "/kv2", "/nope", "/status/", "/KV/k", "/kvx/k"):
         detail = assert_problem(client.get(path), None, 404)
         assert all(route in detail for route in ROUTES)
@@ -531,10 +498,10 @@ def test_bad_paths_and_methods(opened: Opened) -> None:
     assert d == {}
 
 
-def test_an_error_nobody_foresaw(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An internal error is a 500 that reveals no details, and it is counted as such."""
     monkeypatch.setattr(app_module, "value_of", None)
-    with TestClient(asgi(opened[0]), base_url=BASE, raise_server_exceptions=False) as client:
+    with TestClient(asgi(d), base_url=BASE, raise_server_exceptions=False) as client:
         assert "NoneType" not in assert_problem(client.put("/kv/k", content="v"), "internal", 500)
         labels = [dict(labels) for name, labels in samples_of(client) if name == "replidict_http_requests_total"]
     assert labels == [{"method": "PUT", "route": "/kv/{key}", "status": "500"}]
@@ -545,17 +512,17 @@ def test_an_error_nobody_foresaw(opened: Opened, monkeypatch: pytest.MonkeyPatch
 TOKEN = "correct-horse-battery"
 
 
-def test_an_empty_token_protects_nothing(opened: Opened) -> None:
+def test_an_empty_token_is_refused(d: Dict) -> None:
     """An empty token is refused before anything is served: it may come from an environment variable that is not set."""
     token: Any
     for token in ("", " \n", b"bytes"):
         with pytest.raises(ValueError, match="token= must be a non-empty str"):
-            asgi(opened[0], token=token)
+            asgi(d, token=token)
 
 
-def test_the_token(tmp_path: Path) -> None:
+def test_the_token(d: Dict) -> None:
     """With a token, every path except the probes requires exactly this token, and the error says how to send it."""
-    with store(tmp_path, token=TOKEN) as (d, client):
+    with client_of(d, token=TOKEN) as client:
         right = {"Authorization": f"Bearer {TOKEN}"}
         for path in ("/kv/k", "/kv", "/status", "/members", "/metrics", "/nope", "/healthz/"):
             assert client.get(path).headers["WWW-Authenticate"] == 'Bearer realm="replidict"'
@@ -574,9 +541,8 @@ def test_the_token(tmp_path: Path) -> None:
             assert client.get(probe).status_code == 200
 
 
-def test_without_a_token_only_loopback_is_meant(opened: Opened) -> None:
+def test_without_a_token_only_loopback_hosts_are_answered(client: TestClient) -> None:
     """Without a token, a request for a host other than loopback is refused: a malicious web page may have sent it."""
-    client = opened[1]
     loopback = ["localhost", "localhost:8001", "127.0.0.1:8001", "127.1.2.3", "[::1]:8001", "[::1]", "LOCALHOST:1"]
     for host in loopback:
         assert client.get("/healthz", headers={"Host": host}).status_code == 200
@@ -598,9 +564,8 @@ def samples_of(client: TestClient) -> dict[tuple[str, tuple[tuple[str, str], ...
     }
 
 
-def test_metrics(opened: Opened) -> None:
+def test_metrics(d: Dict, client: TestClient) -> None:
     """The metrics agree with `status()` and with the requests that were answered."""
-    d, client = opened
     for number in range(3):
         client.put(f"/kv/{number}", content="v")
     client.get("/kv/nope")
@@ -621,9 +586,8 @@ def test_metrics(opened: Opened) -> None:
     assert samples["replidict_http_requests_under_way", ()] == 1  # the request for the metrics
 
 
-def test_labels_are_few(opened: Opened) -> None:
+def test_labels_are_few(client: TestClient) -> None:
     """Clients can't create new labels in the metrics: keys, unknown paths and unknown methods are not labels."""
-    _, client = opened
     for letter in "abcXYZ":
         for path in (f"/kv/{letter}", f"/{letter}", f"/kv?prefix={letter}"):
             client.get(path)
@@ -632,9 +596,9 @@ def test_labels_are_few(opened: Opened) -> None:
     assert len(names) <= 6
 
 
-def test_every_route_and_method_is_counted_by_its_name(opened: Opened) -> None:
+def test_every_route_and_method_is_counted_by_its_name(d: Dict) -> None:
     """`METHODS` and `ROUTES`, which the metrics use as labels, contain every method and route of the app."""
-    found = [route for route in asgi(opened[0]).routes if isinstance(route, Route)]
+    found = [route for route in asgi(d).routes if isinstance(route, Route)]
     routes = {route.path for route in found}
     assert {method for route in found for method in route.methods or ()} <= METHODS
     assert {path for path in routes if "{" not in path} == ROUTES

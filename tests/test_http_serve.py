@@ -10,7 +10,7 @@ import signal
 import socket
 import ssl
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -25,7 +25,7 @@ from replidict.command.main import main
 from replidict.http import server
 from replidict.storage.directory import FILE_NAME
 from tests.clusters import free_addresses, wait_until
-from tests.serving import COMMAND, Serve, all_closed, code, curl, environment, status
+from tests.serving import COMMAND, Serve, all_closed, code, curl, environment, run, status
 
 
 def ports(count: int) -> list[str]:
@@ -33,10 +33,10 @@ def ports(count: int) -> list[str]:
 
 
 @contextmanager
-def three(root: Path) -> Iterator[tuple[list[Serve], list[str]]]:
+def three(root: Path, raft: Sequence[str] = (), http: Sequence[str] = ()) -> Iterator[tuple[list[Serve], list[str]]]:
     """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
-    and their URLs."""
-    raft, http = ports(3), ports(3)
+    and their URLs. Without `raft` and `http`, they use free ports."""
+    raft, http = raft or ports(3), http or ports(3)
     ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
     nodes = [
         Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]}".split())
@@ -50,6 +50,16 @@ def three(root: Path) -> Iterator[tuple[list[Serve], list[str]]]:
             is_ready(url)
         wait_until(lambda: all(m["voter"] for m in members(urls[0])), "all have a vote", 60)
         yield nodes, urls
+
+
+@contextmanager
+def solo(root: Path, *arguments: str, host: str = "") -> Iterator[tuple[Serve, int, str]]:
+    """Start a node that founds a cluster, and serves HTTP on `host`. Yields the node, its Raft port and its URL."""
+    raft, http = ports(2)
+    node = Serve(root, "solo", "--addr", f"localhost:{raft}", "--http", f"{host}:{http}", "--bootstrap", *arguments)
+    with all_closed([node]):
+        node.start()
+        yield node, int(raft), f"http://127.0.0.1:{http}"
 
 
 def members(url: str) -> list[dict[str, object]]:
@@ -129,11 +139,7 @@ def test_a_leader_that_is_stopped_hands_over(tmp_path: Path) -> None:
 
 def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
     """A node that can't write to its disk any more exits with status 5, and says what failed."""
-    [raft, http] = ports(2)
-    node = Serve(tmp_path, "solo", "--addr", f"localhost:{raft}", "--http", f":{http}", "--bootstrap")
-    with all_closed([node]):
-        node.start()
-        url = f"http://localhost:{http}"
+    with solo(tmp_path) as (node, _, url):
         assert code("-X", "PUT", "-d", "kept", f"{url}/kv/small") == 204
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (500_000, 500_000))
         (tmp_path / "large").write_bytes(bytes(1_000_000))
@@ -148,24 +154,21 @@ def test_a_node_whose_disk_fails_ends(tmp_path: Path) -> None:
 def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None:
     """With 300 file descriptors, a process refuses some of 400 idle clients before it runs out of descriptors. With 64
     it runs out, logs that once, and recovers when the clients have disconnected."""
-    [raft, http] = ports(2)
-    node = Serve(tmp_path, "solo", "--addr", f"localhost:{raft}", "--http", f":{http}", "--bootstrap")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with all_closed([node]), ExitStack() as clients:
+    with ExitStack() as running, ExitStack() as clients:
         resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, hard))  # the node inherits this limit
         try:
-            node.start()
+            node, raft, url = running.enter_context(solo(tmp_path))
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
         for _ in range(400):
-            clients.enter_context(socket.create_connection(("127.0.0.1", int(http))))
+            clients.enter_context(socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2]))))
         if descriptors == 300:
-            asks = [COMMAND, "status", "--node", f"localhost:{raft}"]
-            assert subprocess.run(asks, env=environment({}), timeout=60, check=False).returncode == 0
+            assert run("status", "--node", f"localhost:{raft}").returncode == 0
         else:
             wait_until(lambda: "can't accept connections: Too many open files" in node.log, "it has noticed")
         clients.close()
-        is_ready(f"http://localhost:{http}")
+        is_ready(url)
         assert node.log.count("can't accept connections") == (descriptors == 64)
         assert "Traceback" not in node.log and len(node.log) < 2000
 
@@ -173,17 +176,12 @@ def test_more_clients_than_descriptors(tmp_path: Path, descriptors: int) -> None
 def test_secrets_and_tokens(tmp_path: Path) -> None:
     """With a token, a node can serve HTTP on all interfaces. Its log contains neither the token nor the secret. SIGHUP
     does not stop it."""
-    [raft, http] = ports(2)
     (tmp_path / "secret").write_text("a shared secret\n")
     (tmp_path / "token").write_text("a-token-in-a-file\n")
-    files = "--secret-file secret --http-token-file token"
-    node = Serve(tmp_path, "n", *f"--addr localhost:{raft} --http 0.0.0.0:{http} --bootstrap {files}".split())
-    with all_closed([node]):
-        node.start()
+    with solo(tmp_path, "--secret-file", "secret", "--http-token-file", "token", host="0.0.0.0") as (node, _, url):
         os.kill(node.pid, signal.SIGHUP)
-        url = f"http://127.0.0.1:{http}/kv/k"
-        assert code("-X", "PUT", "-d", "v", url) == 401
-        assert code("-X", "PUT", "-d", "v", "-H", "Authorization: Bearer a-token-in-a-file", url) == 204
+        assert code("-X", "PUT", "-d", "v", f"{url}/kv/k") == 401
+        assert code("-X", "PUT", "-d", "v", "-H", "Authorization: Bearer a-token-in-a-file", f"{url}/kv/k") == 204
     assert "a-token" not in node.log and "a shared" not in node.log
 
 
@@ -192,7 +190,6 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
     can't be used, the node logs that and keeps the old one."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
-    [raft, http] = ports(2)
 
     def renew(days: int) -> int:
         ends = datetime.now(UTC).replace(microsecond=0) + timedelta(days=days)
@@ -200,22 +197,19 @@ def test_certificates_are_renewed(tmp_path: Path) -> None:
         return int(ends.timestamp())
 
     first = renew(100)
-    files = "--cert own --cert-key own --ca ca.pem"
-    node = Serve(tmp_path, "n", *f"--addr localhost:{raft} --http :{http} --bootstrap {files}".split())
-    url = f"http://localhost:{http}"
-    with all_closed([node]):
-        node.start()
+    files = ["--cert", "own", "--cert-key", "own", "--ca", "ca.pem"]
+    with solo(tmp_path, *files) as (node, raft, url):
         assert status(url)["certificate_ends"] == first
         second = renew(200)
         os.kill(node.pid, signal.SIGHUP)
         wait_until(lambda: status(url)["certificate_ends"] == second, "it has read the new one", 60)
         [exported] = re.findall("^replidict_certificate_end_time_seconds (.+)$", curl(f"{url}/metrics"), re.MULTILINE)
         assert float(exported) == second
-        shown = ssl.get_server_certificate(("localhost", int(raft)))
+        shown = ssl.get_server_certificate(("localhost", raft))
         assert shown.strip() in (tmp_path / "own").read_text()
-        asks = [COMMAND, "status", "--node", f"localhost:{raft}", *files.split()]
-        told = subprocess.run(asks, cwd=tmp_path, env=environment({}), capture_output=True, text=True, check=True)
-        assert f"certificate  expires on {datetime.fromtimestamp(second, UTC).date()}" in told.stdout
+        asked = run("status", "--node", f"localhost:{raft}", *files, cwd=tmp_path)
+        assert asked.returncode == 0, asked.stderr
+        assert f"certificate  expires on {datetime.fromtimestamp(second, UTC).date()}" in asked.stdout
 
         (tmp_path / "own").write_text("no certificate")
         os.kill(node.pid, signal.SIGHUP)
@@ -239,7 +233,7 @@ def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.S
             assert joining.wait(60) == 0 and " INFO n: stopped before it was open\n" in said
 
 
-def test_options_that_make_no_sense(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contradictory_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Missing or contradictory options are named in the error, and nothing is created."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(server, "run", None)
@@ -268,8 +262,9 @@ def test_options_that_make_no_sense(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 def test_what_it_refuses(tmp_path: Path, arguments: str, exit_status: int, message: str) -> None:
     """If a node can't be served, the command exits with one message that says why, and creates no database."""
     (tmp_path / "file").write_text("in the way")
-    found, output = Serve(tmp_path, "n", "--bootstrap", *arguments.format(*ports(2)).split()).run()
-    assert found == exit_status and "Traceback" not in output, output
+    done = run("serve", "--id", "n", "--bootstrap", *arguments.format(*ports(2)).split(), cwd=tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode == exit_status and "Traceback" not in output, output
     last = output.strip().splitlines()[-1]
     assert last.startswith("Error: ") and re.search(message, last), last
     assert not list(tmp_path.glob("*.replidict/*.db"))

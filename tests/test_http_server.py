@@ -12,54 +12,36 @@ import socket
 import threading
 import time
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from replidict import Options, ReplicatedDict, ReplidictError, SecurityError
+from replidict import ReplidictError, SecurityError
 from replidict.http import limits, server
 from replidict.http.app import asgi
 from replidict.http.problems import PROBLEMS, Problem
 from replidict.http.server import HttpServer, check_protected, listening, token_of
 from replidict.logging_thread import LogThrottle
 from tests.clusters import Dict, free_addresses, open_member, wait_until
-from tests.http_support import path_of
-
-OPTIONS = Options(durability="process")
-
-
-@contextmanager
-def serving(d: Dict, *, token: str | None = None) -> Iterator[tuple[int, HttpServer]]:
-    """Serve the dict on a free port."""
-    bound = listening(":0")
-    port = bound.getsockname()[1]
-    served = HttpServer(asgi(d, token=token), bound, OPTIONS)
-    served.start()
-    try:
-        yield port, served
-    finally:
-        served.stop()
-        served.wait()
-
-
-@pytest.fixture
-def opened(tmp_path: Path) -> Iterator[tuple[Dict, int]]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d, serving(d) as (port, _):
-        yield d, port
+from tests.http_support import OPTIONS, path_of, serving
+from tests.http_support import d as d
+from tests.http_support import port as port
 
 
 class Client:
     """A connection that sends raw bytes and reads responses one by one."""
 
-    def __init__(self, port: int, receive_buffer: int | None = None) -> None:
+    def __init__(self, port: int, sent: bytes = b"", *, receive_buffer: int | None = None) -> None:
+        """Connect to the server, and send the first bytes."""
         self.socket = socket.socket()
         if receive_buffer is not None:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
         self.socket.settimeout(60)
         self.socket.connect(("127.0.0.1", port))
         self._file = self.socket.makefile("rb")
+        if sent:
+            self.send(sent)
 
     def __enter__(self) -> Client:
         return self
@@ -97,11 +79,9 @@ class Client:
 
     def ends(self) -> None:
         """Read until the server closes or resets the connection."""
-        try:
+        with suppress(ConnectionError):
             while self._file.read1():
                 pass
-        except ConnectionError:
-            pass
 
 
 @contextmanager
@@ -117,13 +97,10 @@ def clients(port: int, requests: Collection[bytes]) -> Iterator[list[Client]]:
 def request(
     port: int, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
 ) -> tuple[int, bytes]:
-    client = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
-    try:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as client:
         client.request(method, path, body, headers or {})
         response = client.getresponse()
         return response.status, response.read()
-    finally:
-        client.close()
 
 
 def put(path: str, body: bytes = b"", *headers: str, length: int | None = None) -> bytes:
@@ -137,17 +114,15 @@ GET = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 # -- keys -----------------------------------------------------------------------------------------------------------
 
 
-def test_dots_are_text(opened: tuple[Dict, int]) -> None:
+def test_dots_are_text(d: Dict, port: int) -> None:
     """The server does not resolve dots in paths, so keys may contain them."""
-    d, port = opened
     for path in (".", "..", "a/../b", "./a", "%2e/b"):
         assert request(port, "PUT", f"/kv/{path}", b"v")[0] == 204
     assert list(d) == [".", "..", "a/../b", "./a", "./b"]
 
 
-def test_a_percent_sign_that_begins_no_escape(opened: tuple[Dict, int]) -> None:
+def test_a_percent_sign_that_begins_no_escape(d: Dict, port: int) -> None:
     """A % that begins no escape is refused. It does not stand for the character %, whose URL is %25."""
-    d, port = opened
     d["%"] = d["100%"] = "v"
     paths = ["/kv/%", "/kv/100%", "/kv/a%4", "/kv/a%zz/b"]
     reads = [GET.replace(b"/kv/k", target.encode()) for target in (*paths, "/kv?prefix=%", "/kv?after=%0g")]
@@ -160,15 +135,13 @@ def test_a_percent_sign_that_begins_no_escape(opened: tuple[Dict, int]) -> None:
     assert d == {"%": "v", "100%": "v"}
 
 
-def test_a_body_that_is_announced_and_empty(opened: tuple[Dict, int]) -> None:
+def test_a_body_that_is_announced_and_empty(d: Dict, port: int) -> None:
     """A client that sends `Expect: 100-continue` but no body is answered at once, and can reuse the connection."""
-    d, port = opened
     for length in ("Content-Length: 0\r\n", ""):
         for method, status in (("GET", 200), ("PUT", 204), ("DELETE", 204), ("PATCH", 405)):
             d["k"] = "v"
             head = f"{method} /kv/k HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n{length}\r\n"
-            with Client(port) as client:
-                client.send(head.encode())
+            with Client(port, head.encode()) as client:
                 assert client.answer()[0] == status
                 client.send(GET)
                 assert client.answer()[0] == (404 if method == "DELETE" else 200)
@@ -186,10 +159,9 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SECONDS", 0.3)
 
 
-def test_slow_requests(hurried: None, opened: tuple[Dict, int]) -> None:
+def test_slow_requests(hurried: None, d: Dict, port: int) -> None:
     """A client that does not finish the head or body of its request in time gets an error and is disconnected. Nothing
     is written."""
-    d, port = opened
     heads = [b"", b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
     bodies = [put("/kv/k", b"abc", length=10), put("/kv/k", b"", "Expect: 100-continue", length=1)]
     with clients(port, [GET + b"GET", *heads, *bodies]) as slow:
@@ -200,20 +172,17 @@ def test_slow_requests(hurried: None, opened: tuple[Dict, int]) -> None:
     assert d == {}
 
 
-def test_a_body_in_drops(hurried: None, opened: tuple[Dict, int]) -> None:
+def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
     """The time limit is for the whole body: a byte now and then does not extend it."""
-    with Client(opened[1]) as client:
-        client.send(put("/kv/k", length=1_000_000))
+    with Client(port, put("/kv/k", length=1_000_000)) as client:
         while not select.select([client.socket], [], [], 0.02)[0]:
             client.send(b"x")
         assert client.problem() == "request-too-slow"
 
 
-def test_idle_connections_stay(hurried: None, opened: tuple[Dict, int]) -> None:
+def test_idle_connections_stay(hurried: None, port: int) -> None:
     """A connection that is idle between two requests is not treated as a slow one."""
-    _, port = opened
-    with Client(port) as idle:
-        idle.send(GET)
+    with Client(port, GET) as idle:
         assert idle.answer()[1]
         for _ in range(2):
             with Client(port) as slow:
@@ -222,25 +191,19 @@ def test_idle_connections_stay(hurried: None, opened: tuple[Dict, int]) -> None:
         assert idle.answer()[0] == 404
 
 
-def test_clients_that_take_no_answer(hurried: None, opened: tuple[Dict, int]) -> None:
+def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
     """A client that requests much and reads nothing is disconnected."""
-    d, port = opened
     d["k"] = "x" * 4_000_000
-    with Client(port, receive_buffer=4096) as client:
-        client.send(GET * 3)
+    with Client(port, GET * 3, receive_buffer=4096) as client:
         error = (socket.SOL_SOCKET, socket.SO_ERROR)
         wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
 
 
-def test_clients_that_take_an_answer_slowly(
-    hurried: None, monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]
-) -> None:
+def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict, port: int) -> None:
     """A client that keeps reading gets the whole response, however long that takes."""
-    d, port = opened
     monkeypatch.setattr(server, "TAKING_SECONDS", 0.6)
     d["k"] = "x" * 4_000_000
-    with Client(port, receive_buffer=65536) as client:
-        client.send(GET * 2)
+    with Client(port, GET * 2, receive_buffer=65536) as client:
         left = 8_000_000
         while left > 0:
             time.sleep(0.01)
@@ -252,18 +215,16 @@ def test_clients_that_take_an_answer_slowly(
 # -- greedy clients -------------------------------------------------------------------------------------------------
 
 
-def test_too_large_a_body_is_told_in_time(opened: tuple[Dict, int]) -> None:
+def test_too_large_a_body_is_refused_early(d: Dict, port: int) -> None:
     """413 is sent before the body is complete. A client that finishes its body gets it, too, and can reuse the
     connection."""
-    d, port = opened
     size = OPTIONS.max_value_bytes
     chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n" % size
     for begin, rest in (
         (put("/kv/k", b"x" * 1000, length=size), b"x" * (size - 1000)),
         (chunked + b"x" * size + b"\r\n", b"0\r\n\r\n"),
     ):
-        with Client(port) as client:
-            client.send(begin)
+        with Client(port, begin) as client:
             assert client.problem() == "body-too-large"
             client.send(rest)
             client.send(GET)
@@ -271,21 +232,18 @@ def test_too_large_a_body_is_told_in_time(opened: tuple[Dict, int]) -> None:
     assert d == {}
 
 
-def test_bodies_without_end(opened: tuple[Dict, int]) -> None:
+def test_bodies_without_end(port: int) -> None:
     """A client that keeps sending after it was refused is disconnected."""
-    _, port = opened
-    with Client(port) as client:
-        client.send(put("/kv/k", length=2**40))
+    with Client(port, put("/kv/k", length=2**40)) as client:
         assert client.problem() == "body-too-large"
         with pytest.raises(ConnectionError):
             while True:
                 client.send(b"x" * 1_000_000)
 
 
-def test_bodies_together(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int]) -> None:
+def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """If the bodies of several requests would take too much memory together, the latest are refused."""
     monkeypatch.setattr(limits, "MIN_ROOM", 0)
-    d, _ = opened
     size = OPTIONS.max_value_bytes - 1000
     unfinished = [put(f"/kv/{number}", b"x" * (size - 1), length=size) for number in range(6)]
     with serving(d) as (port, _), clients(port, unfinished) as senders:
@@ -302,10 +260,9 @@ def test_bodies_together(monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, in
     assert len(d) == 5
 
 
-def test_the_bound_of_heads(opened: tuple[Dict, int]) -> None:
+def test_the_size_limit_of_heads(port: int) -> None:
     """Headers and query may have 64 KiB in total, in addition to the longest possible key. One byte more is refused
     with 431, even before the head is complete."""
-    _, port = opened
     longest = path_of("ä" * ((OPTIONS.max_key_bytes - 4) // 2) + "a").encode()
     bound = 64 * 1024 - len(b"Host: localhost\r\nX: \r\n")
     one = b"GET %s HTTP/1.1\r\nHost: localhost\r\nX: %s\r\n\r\n"
@@ -320,14 +277,12 @@ def test_the_bound_of_heads(opened: tuple[Dict, int]) -> None:
         many: "head-too-large",
         b"GET /kv/" + b"x" * 400_000: "head-too-large",
     }.items():
-        with Client(port) as client:
-            client.send(head)
+        with Client(port, head) as client:
             assert client.problem() == problem
 
 
-def test_what_is_no_http(opened: tuple[Dict, int]) -> None:
+def test_malformed_requests(d: Dict, port: int) -> None:
     """A request that is not valid HTTP/1.1 gets an error in the usual format, and writes nothing."""
-    d, port = opened
     chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     for sent in (
         b"garbage\r\n\r\n",
@@ -340,23 +295,19 @@ def test_what_is_no_http(opened: tuple[Dict, int]) -> None:
         chunked.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
         put("/kv/k", b"0\r\n\r\n" + GET, "Transfer-Encoding: chunked"),
     ):
-        with Client(port) as client:
-            client.send(sent)
+        with Client(port, sent) as client:
             assert client.problem() == "malformed-request", sent
             client.socket.shutdown(socket.SHUT_WR)
             client.ends()
     assert d == {}
 
 
-def test_too_many_connections(
-    monkeypatch: pytest.MonkeyPatch, opened: tuple[Dict, int], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog: pytest.LogCaptureFixture) -> None:
     """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
     affected, and the log says why."""
     monkeypatch.setattr(server, "_log_throttle", LogThrottle("HTTP"))
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
     monkeypatch.setattr(server, "TURNED_AWAY", 2)
-    _, port = opened
     with clients(port, [GET] * 5) as within:
         assert {client.problem() for client in within} == {"key-absent"}
         with clients(port, [GET] * 2) as above:
@@ -377,34 +328,24 @@ def _served(port: int) -> bool:
         return False
 
 
-def test_pipelined_requests(opened: tuple[Dict, int]) -> None:
-    """Pipelined requests are answered in order."""
-    _, port = opened
-    with Client(port) as client:
-        client.send(b"".join(put("/kv/k", b"%d" % n) + GET for n in range(20)))
-        for number in range(20):
-            assert client.answer()[0] == 204
-            assert client.answer()[1] == b"%d" % number
-
-
-def test_clients_that_close_their_half(opened: tuple[Dict, int]) -> None:
-    """A client that shuts down its sending side still gets all its responses. Then the server closes the connection."""
-    _, port = opened
-    with Client(port) as client:
-        client.send(put("/kv/k", b"v") + put("/kv/k", b"w") + GET.replace(b"/k ", b"/k?consistency=linearizable "))
+def test_clients_that_close_their_half(port: int) -> None:
+    """A client that shuts down its sending side still gets the responses to all its pipelined requests, in order. Then
+    the server closes the connection."""
+    pipelined = b"".join(put("/kv/k", b"%d" % number) + GET for number in range(20))
+    with Client(port, pipelined + GET.replace(b"/k ", b"/k?consistency=linearizable ")) as client:
         client.socket.shutdown(socket.SHUT_WR)
-        assert [client.answer() for _ in range(3)] == [(204, b""), (204, b""), (200, b"w")]
+        for number in range(20):
+            assert (client.answer(), client.answer()) == ((204, b""), (200, b"%d" % number))
+        assert client.answer() == (200, b"19")
         client.ends()
     for cut in (put("/kv/cut", b"v", length=2), GET[:-2], b"", put("/kv/k", b"w") + put("/kv/cut", b"v", length=2)):
-        with Client(port) as client:
-            client.send(cut)
+        with Client(port, cut) as client:
             client.socket.shutdown(socket.SHUT_WR)
             client.ends()
 
 
-def test_targets_with_a_host(opened: tuple[Dict, int]) -> None:
+def test_targets_with_a_host(d: Dict, port: int) -> None:
     """If the request target names a host, that one counts, not the Host header."""
-    d, port = opened
     d["k"] = "v"
     for target, problem in {
         "http://localhost/kv/k": None,
@@ -415,21 +356,16 @@ def test_targets_with_a_host(opened: tuple[Dict, int]) -> None:
         "http://localhost//kv/k": "about:blank",
         "http://localhost?kv/k": "bad-argument",
     }.items():
-        with Client(port) as client:
-            client.send(f"GET {target} HTTP/1.1\r\nHost: {'localhost' if problem else 'evil.example'}\r\n\r\n".encode())
+        host = "localhost" if problem else "evil.example"
+        with Client(port, f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()) as client:
             status, body = client.answer()
             assert (status, body) == (200, b"v") if problem is None else json.loads(body)["type"].endswith(problem)
 
 
-def test_answers_do_not_wait_for_acknowledgements(tmp_path: Path) -> None:
+def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
     """The server sets TCP_NODELAY, so the rest of a response never waits until the client has acknowledged its
     beginning."""
-    with (
-        ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d,
-        serving(d) as (port, served),
-        Client(port) as client,
-    ):
-        client.send(GET)
+    with serving(d) as (port, served), Client(port, GET) as client:
         assert client.problem() == "key-absent"
         [accepted] = served._server.server_state.connections
         assert isinstance(accepted, server.LimitedConnection)
@@ -440,13 +376,12 @@ def test_answers_do_not_wait_for_acknowledgements(tmp_path: Path) -> None:
 # -- shutdown -------------------------------------------------------------------------------------------------------
 
 
-def test_what_is_under_way_is_finished(tmp_path: Path) -> None:
+def test_requests_in_progress_are_finished(tmp_path: Path) -> None:
     """A server that is stopped accepts no more connections, and finishes the requests in progress."""
     addresses = free_addresses(2)
     with open_member(tmp_path, addresses, 0) as d, serving(d) as (port, served), Client(port) as client:
         client.send(put("/kv/k?timeout=60", b"v"))
-        with Client(port) as idle:
-            idle.send(GET)
+        with Client(port, GET) as idle:
             assert idle.answer()[1]  # so the first request has arrived, too
             served.stop()
             idle.ends()
@@ -463,47 +398,29 @@ def _listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def under_way(port: int, count: int) -> None:
-    """Wait until the server is handling `count` requests besides the one that asks."""
-    figure = f"requests_under_way {count + 1}.0".encode()
-    wait_until(lambda: figure in request(port, "GET", "/metrics")[1], f"{count} are under way")
-
-
-def test_the_end_waits_only_so_long(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A request that outlasts the shutdown timeout gets `outcome-unknown` if it has begun to write, and `closed`
-    otherwise."""
+def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """While many requests wait for a majority, probes and reads are answered. A request that outlasts the shutdown
+    timeout gets `outcome-unknown` if it has begun to write, and `closed` otherwise."""
     monkeypatch.setattr(server, "GRACE_SECONDS", 1)
-    sent = {
-        put("/kv/k?timeout=60", b"v"): "outcome-unknown",
-        put("/kv/k?timeout=60", b"v", "If-None-Match: *"): "outcome-unknown",
-        put("/kv/k?timeout=60", b"v", 'If-Match: "1"'): "outcome-unknown",
-        b"DELETE /kv/k?timeout=60 HTTP/1.1\r\nHost: localhost\r\n\r\n": "outcome-unknown",
-        put("/kv/k?timeout=60", b"v", length=2): "closed",
-        GET.replace(b"/k ", b"/k?consistency=linearizable&timeout=60 "): "closed",
-    }
+    writes = [
+        *[put("/kv/k?timeout=60", b"v")] * 70,
+        put("/kv/k?timeout=60", b"v", "If-None-Match: *"),
+        put("/kv/k?timeout=60", b"v", 'If-Match: "1"'),
+        b"DELETE /kv/k?timeout=60 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ]
+    others = [put("/kv/k?timeout=60", b"v", length=2), GET.replace(b"/k ", b"/k?consistency=linearizable&timeout=60 ")]
+    sent = writes + others
     with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
-        under_way(port, len(sent))
-        served.stop()
-        assert [client.problem() for client in asking] == list(sent.values())
-        served.wait()
-
-
-def test_writes_that_wait_hold_up_nothing_else(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """While many writes wait for a majority, probes and reads are answered. On shutdown, the writes get
-    `outcome-unknown`."""
-    monkeypatch.setattr(server, "GRACE_SECONDS", 1)
-    sent = [put("/kv/k?timeout=60", b"v")] * 70
-    with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
-        under_way(port, 70)
+        figure = f"requests_under_way {len(sent) + 1}.0".encode()  # the request for the metrics counts, too
+        wait_until(lambda: figure in request(port, "GET", "/metrics")[1], "all are in progress")
         assert [request(port, "GET", path)[0] for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 404]
         served.stop()
-        assert sorted(client.problem() for client in asking) == ["outcome-unknown"] * 70
-        served.wait()
+        assert [client.problem() for client in asking] == ["outcome-unknown"] * len(writes) + ["closed"] * len(others)
 
 
-def test_two_signals_are_no_error(opened: tuple[Dict, int], caplog: pytest.LogCaptureFixture) -> None:
+def test_two_signals_are_no_error(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
     """Pressing Ctrl-C twice logs no error."""
-    with serving(opened[0]) as (_, served):
+    with serving(d) as (_, served):
         served.stop()
         served.stop()
         assert served.wait(60)
@@ -524,7 +441,7 @@ def test_where_it_listens() -> None:
             listening(address)
 
 
-def test_an_address_in_use(opened: tuple[Dict, int]) -> None:
+def test_an_address_in_use(d: Dict) -> None:
     """A port that is in use is refused, and the error names it. That includes a port on which another socket, such as
     the node's, starts to listen after the server has bound it."""
     with listening(":0") as bound, socket.socket() as node:
@@ -535,7 +452,7 @@ def test_an_address_in_use(opened: tuple[Dict, int]) -> None:
         with pytest.raises(ReplidictError, match=rf"can't listen on :{port}.*in use"):
             listening(f":{port}")
         with pytest.raises(ReplidictError, match=rf"{port}.*in use.*choose another port"):
-            HttpServer(asgi(opened[0]), bound, OPTIONS).start()
+            HttpServer(asgi(d), bound, OPTIONS).start()
 
 
 def test_off_loopback_needs_a_token() -> None:
@@ -572,7 +489,7 @@ def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 # -- bulkheads ------------------------------------------------------------------------------------------------------
 
 
-def test_a_lane_is_bounded() -> None:
+def test_a_bulkhead_is_bounded() -> None:
     """A bulkhead limits how many calls run and how many wait, and refuses the rest. A call that waits for too long
     never runs."""
     go = threading.Event()

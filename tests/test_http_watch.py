@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,11 @@ from replidict import Options, ReplicatedDict
 from replidict.http import server, streams
 from tests.clusters import Dict, wait_until
 from tests.event_source import EventSource
+from tests.http_support import OPTIONS, serving
+from tests.http_support import d as d
+from tests.http_support import port as port
 from tests.test_contrib_opened import Unreadable
-from tests.test_http_server import OPTIONS, clients, request, serving
+from tests.test_http_server import clients, request
 
 
 @pytest.fixture(autouse=True)
@@ -24,16 +26,9 @@ def rare_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 1000.0)
 
 
-@pytest.fixture
-def opened(tmp_path: Path) -> Iterator[tuple[Dict, int]]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d, serving(d) as (port, _):
-        yield d, port
-
-
-def test_changes_arrive_as_events(opened: tuple[Dict, int]) -> None:
+def test_changes_arrive_as_events(d: Dict, port: int) -> None:
     """Each command is one event, whose id is its revision. Keys that are not of type str are left out, and values that
     JSON can't represent are marked."""
-    d, port = opened
     with EventSource(port, "?prefix=a&after=0") as source:
         assert source.headers["content-type"] == "text/event-stream; charset=utf-8"
         d["a"] = "x"
@@ -50,13 +45,12 @@ def test_changes_arrive_as_events(opened: tuple[Dict, int]) -> None:
         ]}  # fmt: skip
         last = source.message()
         assert last == {"revision": 4, "events": [{"kind": "delete", "key": "a", "previous": [1, [2, "Mw=="]]}]}
-    wait_until(lambda: d.status().watchers == 0, "the stream of who is gone has ended")
+    wait_until(lambda: d.status().watchers == 0, "the stream has ended")
 
 
-def test_a_client_goes_on_where_it_was(opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_resumes(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """`Last-Event-ID` takes precedence over `after=`. Heartbeats advance the id even if no change matches the
     prefix."""
-    d, port = opened
     for number in range(5):
         d["a"] = number
     with EventSource(port, "?after=0", last_id="3") as source:
@@ -70,7 +64,7 @@ def test_a_client_goes_on_where_it_was(opened: tuple[Dict, int], monkeypatch: py
         assert source.message()["revision"] == 7
 
 
-def test_what_is_no_longer_known_is_said(tmp_path: Path) -> None:
+def test_lost_history_is_reported(tmp_path: Path) -> None:
     """If the history does not reach back to `after=`, the response is 410. If a slow client falls behind the history,
     its stream ends with the event `history-lost`."""
     options = Options(durability="process", history_entries=3)
@@ -86,9 +80,8 @@ def test_what_is_no_longer_known_is_said(tmp_path: Path) -> None:
             assert source.event() is None
 
 
-def test_arguments(opened: tuple[Dict, int]) -> None:
+def test_arguments(port: int) -> None:
     """Invalid parameters are refused, and HEAD returns the status of GET."""
-    _, port = opened
     for query in ("?after=x", "?after=-1", "?after=", "?key=a", "?prefix=a&prefix=b"):
         status, body = request(port, "GET", f"/watch{query}")
         assert (status, json.loads(body)["type"]) == (400, "urn:replidict:bad-argument")
@@ -106,12 +99,11 @@ def test_waiting_reads_no_value(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["/watch", "/live"])
-def test_so_many_streams_and_no_more(path: str, opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """If many clients connect at once, as after a restart, only the maximum number is accepted. Once they have
     disconnected, there is room again."""
-    _, port = opened
     monkeypatch.setattr(streams, "MAX_WATCHES", 2)
-    monkeypatch.setattr(streams, "MAX_LOOKING", 2)
+    monkeypatch.setattr(streams, "MAX_PAGES", 2)
     with clients(port, [f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()] * 20) as many:
         answers = [client.socket.recv(12) for client in many]
     assert sorted(answers) == [b"HTTP/1.1 200"] * 2 + [b"HTTP/1.1 503"] * 18
@@ -123,11 +115,8 @@ def test_so_many_streams_and_no_more(path: str, opened: tuple[Dict, int], monkey
     wait_until(let_in, "there is room again")
 
 
-def test_who_takes_nothing_is_let_go_of_and_who_takes_stays(
-    opened: tuple[Dict, int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_a_client_that_reads_nothing_is_disconnected(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream that its client does not read is closed after a while. One that is read stays open."""
-    d, port = opened
     monkeypatch.setattr(server, "TAKING_SECONDS", 1.5)
     monkeypatch.setattr(server, "CHECK_SECONDS", 0.1)
     with EventSource(port, "?prefix=k") as reader, EventSource(port, "?prefix=k") as idle:
@@ -142,15 +131,14 @@ def test_who_takes_nothing_is_let_go_of_and_who_takes_stays(
         assert reader.message()["events"][0]["value"] == "still there"
 
 
-def test_streams_end_when_the_server_is_to_end(tmp_path: Path) -> None:
+def test_streams_end_with_the_server_or_the_dict(d: Dict) -> None:
     """Streams end at once when the server is stopped, and when its dict is closed."""
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS) as d:
-        with serving(d) as (port, served), EventSource(port) as source:
-            assert next(source._lines)
-            served.stop()
-            assert source.event() is None
-            assert served.wait(5), "it does not wait for streams"
-        with serving(d) as (port, _), EventSource(port) as source:
-            assert next(source._lines)
-            d.close()
-            assert source.event() is None
+    with serving(d) as (port, served), EventSource(port) as source:
+        assert next(source._lines)
+        served.stop()
+        assert source.event() is None
+        assert served.wait(5), "it does not wait for streams"
+    with serving(d) as (port, _), EventSource(port) as source:
+        assert next(source._lines)
+        d.close()
+        assert source.event() is None

@@ -20,12 +20,12 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 
 from replidict import ReplicatedDict
-from replidict.http import asgi
-from replidict.http.server import HttpServer, listening
-from tests.clusters import free_addresses, wait_until
+from tests.clusters import Dict, free_addresses, wait_until
+from tests.http_support import OPTIONS, serving
+from tests.http_support import d as d
+from tests.http_support import port as port
 from tests.serving import status
 from tests.test_http_serve import leader_of, three
-from tests.test_http_server import OPTIONS, serving
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 DRIVER = shutil.which("chromedriver")
@@ -43,9 +43,6 @@ class Browser:
 
     def __init__(self, driver: webdriver.Chrome) -> None:
         self.driver = driver
-
-    def open(self, url: str) -> None:
-        self.driver.get(f"{url}/")
 
     def text(self, selector: str) -> str:
         return str(self.driver.find_element(By.CSS_SELECTOR, selector).text)
@@ -138,7 +135,7 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
         with ReplicatedDict[str, str](tmp_path / "holder", **learner) as holder:  # type: ignore[arg-type]
             held = holder.lock("backup", info="nightly")
             assert held.acquire()
-            browser.open(urls[shown])
+            chromium.get(f"{urls[shown]}/")
             browser.driver.execute_script("window.sameDocument = true")
             browser.shows("#locks tbody tr", "backup")
             browser.shows("#locks tbody tr", "nightly")
@@ -174,22 +171,18 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
 
             nodes[3 - leader - shown].end(signal.SIGKILL)
             browser.shows("#notice", "No majority")
-            wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "nobody is said to lead", 30)
+            wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "no leader is shown", 30)
 
 
-def test_figures_and_charts_show_what_there_is(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """Large numbers fit into their boxes on any screen. If there were no writes, the page says so instead of showing
     their latency. The chart of writes begins when the node was opened."""
     fit = """
         document.querySelectorAll("#figures dd").forEach((each) => { each.textContent = "12,345,678,901" });
         return [...document.querySelectorAll("#figures div")].every((each) => each.scrollWidth <= each.clientWidth)
     """
-    with (
-        ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d,
-        serving(d) as (port, _),
-        tab(chromium) as browser,
-    ):
-        browser.open(f"http://localhost:{port}")
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
         browser.shows("#took-none", "There were none")
         browser.shows("#writes-chart .from", "1 min ago")
         for width in (360, 1040):
@@ -207,7 +200,7 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
         serving(d) as (port, _),
         tab(chromium) as browser,
     ):
-        browser.open(f"http://localhost:{port}")
+        chromium.get(f"http://localhost:{port}/")
         browser.shows("#figures", "Keys")
         assert not browser.driver.find_element(By.ID, "processes").is_displayed()
         program = "from replidict import ReplicatedDict; d = ReplicatedDict.attach('d'); d['a'] = 1; input()"
@@ -219,17 +212,13 @@ def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome
         assert not browser.driver.find_element(By.ID, "processes").is_displayed()
 
 
-def test_keys_are_browsed_and_values_read_on_request(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
     """Keys are listed by prefix, page by page. A value is loaded when its key is opened, and always shown as text."""
-    with (
-        ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d,
-        serving(d) as (port, _),
-        tab(chromium) as browser,
-    ):
+    with tab(chromium) as browser:
         d.update({f"user/{number:03}": {"name": f"<b>User {number}</b>"} for number in range(40)})
         d.update({"other": "x", "a b/ü?#%": b"\x00\xff", "..": "dots"})
         d.set("user/000", "<img src=x onerror=alert(1)>", ttl=300)
-        browser.open(f"http://localhost:{port}")
+        chromium.get(f"http://localhost:{port}/")
         browser.shows("#figures", "43")
         assert browser.texts("#keys button") == []
         browser.type("#prefix", "user/")
@@ -257,17 +246,13 @@ def test_keys_are_browsed_and_values_read_on_request(tmp_path: Path, chromium: w
         assert browser.fits(360) and browser.fits(320)
 
 
-def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
     """With a token, the page asks for it before it shows anything, and reports a wrong one. It keeps the token when it
     is reloaded, and never puts it into a URL."""
     token = "a-token-that-nobody-guesses"
-    with (
-        ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d,
-        serving(d, token=token) as (port, _),
-        tab(chromium) as browser,
-    ):
+    with serving(d, token=token) as (port, _), tab(chromium) as browser:
         d["secret"] = "kept"
-        browser.open(f"http://localhost:{port}")
+        chromium.get(f"http://localhost:{port}/")
         browser.shows("#token h2", "asks for a token")
         assert browser.text("#figures") == ""
         browser.type("#token-text", "a-wrong-token")
@@ -279,7 +264,7 @@ def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> N
             complained.extend(browser.complaints())  # this also removes them from the console
             return bool(complained)
 
-        wait_until(complains, "the browser's own, of the answer 401")
+        wait_until(complains, "the browser has logged the 401")
         assert len(complained) == 1
         browser.type("#token-text", token)
         browser.click("#token button")
@@ -291,21 +276,18 @@ def test_the_token_is_asked_for(tmp_path: Path, chromium: webdriver.Chrome) -> N
         assert token not in browser.driver.current_url
 
 
-def test_the_page_says_when_its_node_is_gone(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome) -> None:
     """If the page can't reach its node, it says so, and recovers when the node is back. If the node has stopped, it
     says that."""
-    with ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS) as d, tab(chromium) as browser:
+    with tab(chromium) as browser:
         with serving(d) as (port, _):
-            browser.open(f"http://localhost:{port}")
+            chromium.get(f"http://localhost:{port}/")
             browser.shows("#state", "live")
             assert browser.texts("#notice") == [""]
         browser.shows("#notice", "does not reach its node")
-        served = HttpServer(asgi(d), listening(f":{port}"), OPTIONS)
-        served.start()
-        browser.shows("#state", "live")
-        assert browser.texts("#notice") == [""]
-        d.close()
-        browser.shows("#notice", "This node has stopped")
-        served.stop()
-        served.wait()
-        assert all("ERR_" in each for each in browser.complaints()), "the browser's own, of the connection"
+        with serving(d, port=port):
+            browser.shows("#state", "live")
+            assert browser.texts("#notice") == [""]
+            d.close()
+            browser.shows("#notice", "This node has stopped")
+        assert all("ERR_" in each for each in browser.complaints()), "only lost connections are logged"

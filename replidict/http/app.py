@@ -32,13 +32,12 @@ from replidict.http.limits import Bodies, Bulkhead
 from replidict.http.problems import HANDLERS, Problem
 from replidict.http.requests import (
     Condition,
-    Page,
-    Reading,
     body_of,
     condition_of,
+    is_utf8,
     key_of,
+    limit_of,
     number_of,
-    page_of,
     parameters_of,
     path_of,
     reading_of,
@@ -66,6 +65,7 @@ from replidict.security import is_loopback
 
 
 PROBES = {"/healthz", "/readyz"}
+_CHALLENGE = 'Bearer realm="replidict"'
 
 
 class Guard:
@@ -82,7 +82,7 @@ class Guard:
             return
         refusal = self._refusal(scope)
         if refusal is not None:
-            await refusal(scope, receive, send)
+            await refusal.response()(scope, receive, send)
             return
         started = False
 
@@ -99,29 +99,24 @@ class Guard:
             if not started:
                 await Problem("closed", "this node is being stopped; nothing was done").response()(scope, receive, send)
 
-    def _refusal(self, scope: Scope) -> Response | None:
+    def _refusal(self, scope: Scope) -> Problem | None:
         headers = Headers(scope=scope)
         if self._token is None:
             host = headers.get("Host")
-            if host is not None and not is_loopback(_name(host)):
-                return Problem(
-                    "not-loopback",
-                    f"{host[:80]} is not this machine's loopback address; without a token nothing else is answered",
-                ).response()
-            return None
+            if host is None or is_loopback(_name(host)):
+                return None
+            why = f"{host[:80]} is not this machine's loopback address; without a token nothing else is answered"
+            return Problem("not-loopback", why)
         path = path_of(scope)
         if path in PROBES or is_page(path):
             return None
         scheme, _, shown = headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "bearer":
-            return self._unauthorized("send it as: Authorization: Bearer TOKEN", "")
+            return Problem("bad-token", "send it as: Authorization: Bearer TOKEN", {"WWW-Authenticate": _CHALLENGE})
         if not hmac.compare_digest(shown.strip().encode("latin-1"), self._token):
-            return self._unauthorized("this token is wrong", ', error="invalid_token"')
+            challenge = f'{_CHALLENGE}, error="invalid_token"'
+            return Problem("bad-token", "this token is wrong", {"WWW-Authenticate": challenge})
         return None
-
-    def _unauthorized(self, detail: str, error: str) -> Response:
-        challenge = {"WWW-Authenticate": f'Bearer realm="replidict"{error}'}
-        return Problem("bad-token", detail, challenge).response()
 
 
 def _name(host: str) -> str:
@@ -170,10 +165,10 @@ class Metrics:
         )
         self._under_way = Gauge("replidict_http_requests_under_way", "Requests in progress", registry=self._registry)
 
-    def page(self, accept: str) -> tuple[bytes, str]:
-        """Return the metrics in the format that the Accept header asks for, and the content type."""
-        encode, content_type = choose_encoder(accept)
-        return encode(self._registry), content_type
+    async def page(self, request: Request) -> Response:
+        """GET /metrics, in the format that the Accept header asks for."""
+        encode, content_type = choose_encoder(request.headers.get("Accept", ""))
+        return Response(encode(self._registry), headers={"Content-Type": content_type})
 
     def measured(self, app: ASGIApp) -> ASGIApp:
         """Wrap an ASGI application so that its requests are counted and timed."""
@@ -246,7 +241,7 @@ register_url_convertor("replidict_key", _Key())
 
 
 class Endpoints:
-    """The endpoints for one dict."""
+    """The endpoints for keys and values, and for the state of the node."""
 
     def __init__(self, d: ReplicatedDict[Any, Any]) -> None:
         self._dict, self._aio, options = d, d.aio, options_of(d)
@@ -255,14 +250,11 @@ class Endpoints:
         self._bodies = Bodies(options.max_value_bytes - 5)
         self._listing = Bulkhead("listing", 1, 15)
         self._asking = Bulkhead("asking", 8, 56)
-        self.watches = Watches(d)
-        self.live = Live(d)
-        self.metrics = Metrics(d)
 
     def close(self) -> None:
         """Close the bulkheads, so that they don't start any new calls."""
-        for bulkhead in (self._listing, self._asking, self.live.bulkhead):
-            bulkhead.close()
+        self._listing.close()
+        self._asking.close()
 
     # -- keys and values ----------------------------------------------------------------------------------------------
 
@@ -282,7 +274,7 @@ class Endpoints:
     async def _get(self, request: Request, key: str) -> Response:
         reading = reading_of(parameters_of(request, _READING))
         condition = condition_of(request)
-        await self._catch_up(reading)
+        await catch_up(self._aio, *reading)
         seen = await self._aio.versioned(key, timeout=reading.timeout)
         if condition is not None and not condition.holds(None if seen is None else seen.revision):
             if not condition.negated or seen is None:
@@ -293,10 +285,6 @@ class Endpoints:
         body, content_type = body_of(seen.value)
         lifetime = {} if seen.ttl is None else {"Expires-In": f"{seen.ttl:.3f}"}
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
-
-    async def _catch_up(self, reading: Reading) -> None:
-        """Wait until this node's copy is as recent as the request demands."""
-        await catch_up(self._aio, reading.linearizable, reading.max_staleness, reading.timeout)
 
     async def _put(self, request: Request, key: str) -> Response:
         parameters = parameters_of(request, {"timeout", "ttl"})
@@ -319,7 +307,7 @@ class Endpoints:
                 done = known is not None and await _written(
                     aio.replace(key, value, revision=known, ttl=ttl, timeout=timeout)
                 )
-            elif condition.any:
+            elif not condition.tags:
                 done = await _written(aio.add(key, value, ttl=ttl, timeout=timeout))
             else:
                 raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
@@ -362,25 +350,25 @@ class Endpoints:
     async def list(self, request: Request) -> Response:
         """GET /kv."""
         parameters = parameters_of(request, _READING | {"prefix", "limit", "after"})
-        reading, page = reading_of(parameters), page_of(parameters)
-        await self._catch_up(reading)
-        body = await self._listing.run(lambda: self._page(page), reading.timeout)
+        reading, limit = reading_of(parameters), limit_of(parameters)
+        prefix, after = parameters.get("prefix", ""), parameters.get("after")
+        await catch_up(self._aio, *reading)
+        body = await self._listing.run(lambda: self._page(prefix, after, limit), reading.timeout)
         return Response(body, media_type="application/json")
 
-    def _page(self, page: Page) -> bytes:
+    def _page(self, prefix: str, after: str | None, limit: int) -> bytes:
         """Return one page of keys as JSON, sorted by code point. The JSON also contains `next`, which is null on the
         last page. On all other pages, it is the last key of the page, which the client passes as `after` to get the
         next one."""
         keys: list[str] = []
-        after, left = page.after, page.limit + 1
-        while left:
-            found = texts_in_order(self._dict, page.prefix, after, left)
-            keys += (key for key in found if _has_url(key))
-            if len(found) < left:
+        while missing := limit + 1 - len(keys):  # one key more shows whether there is another page
+            found = texts_in_order(self._dict, prefix, after, missing)
+            keys += filter(is_utf8, found)
+            if len(found) < missing:
                 break
-            after, left = found[-1], page.limit + 1 - len(keys)
+            after = found[-1]
         size, count = 0, 0
-        while count < min(len(keys), page.limit) and size <= MAX_PAGE_BYTES:
+        while count < min(len(keys), limit) and size <= MAX_PAGE_BYTES:
             size += len(keys[count].encode())
             count += 1
         following = keys[count - 1] if count < len(keys) else None
@@ -418,11 +406,6 @@ class Endpoints:
             raise Problem("not-ready", f"no majority confirmed within {READY_WITHIN:g} s that this node is up to date")
         return JSONResponse({"status": "ready"})
 
-    async def figures(self, request: Request) -> Response:
-        """GET /metrics."""
-        body, content_type = self.metrics.page(request.headers.get("Accept", ""))
-        return Response(body, headers={"Content-Type": content_type})
-
 
 def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None = None) -> Starlette:
     """Return an ASGI application that serves the dict over HTTP, with its status page.
@@ -444,30 +427,33 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     """
     if token is not None and (not isinstance(token, str) or not (token := token.strip())):
         raise ValueError("token= must be a non-empty str: anyone could send an empty one")
-    store, page = Endpoints(dict_of(d)), StatusPage(asks_for_token=token is not None)
+    d = dict_of(d)
+    store, live, metrics = Endpoints(d), Live(d), Metrics(d)
+    page = StatusPage(asks_for_token=token is not None)
 
     @asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         yield
         store.close()
+        live.bulkhead.close()
 
     app = Starlette(
         routes=[
             Route("/", page.index),
             Route(FOLDER + "{name}", page.file),
-            Route("/live", store.live.live),
+            Route("/live", live.live),
             Route("/kv", store.list),
             Route("/kv/{key:replidict_key}", store.item, methods=["GET", "PUT", "DELETE", "POST"]),
             Route("/transaction", store.transaction, methods=["POST"]),
-            Route("/watch", store.watches.watch),
+            Route("/watch", Watches(d).watch),
             Route("/status", store.status),
             Route("/members", store.members),
             Route("/locks", store.locks),
             Route("/healthz", store.healthz),
             Route("/readyz", store.readyz),
-            Route("/metrics", store.figures),
+            Route("/metrics", metrics.page),
         ],
-        middleware=[Middleware(store.metrics.measured), Middleware(Guard, token)],
+        middleware=[Middleware(metrics.measured), Middleware(Guard, token)],
         exception_handlers=HANDLERS,
         lifespan=lifespan,
     )
@@ -522,7 +508,3 @@ def _unmet(key: str, condition: Condition) -> Problem:
 
 def _brief(key: str) -> str:
     return repr(key if len(key) <= 80 else key[:77] + "...")
-
-
-def _has_url(key: str) -> bool:
-    return key.isascii() or key == key.encode(errors="ignore").decode()

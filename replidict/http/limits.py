@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
 from starlette.requests import Request
@@ -107,22 +107,18 @@ class Bulkhead:
                 raise Problem("busy", f"this request did not begin within {seconds:g} s: others are still in progress")
             return call()
 
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[None] = loop.create_future()
-        under_way = Call(begin)
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
 
-        def work() -> None:
-            under_way.run()
-            try:
-                loop.call_soon_threadsafe(lambda: None if done.done() else done.set_result(None))
-            except RuntimeError:
-                pass  # the event loop is closed
+        def wake() -> None:
+            with suppress(RuntimeError):  # the event loop is closed
+                loop.call_soon_threadsafe(done.set)
 
+        under_way = Call(begin, wake)
         self._room -= 1
         try:
-            if not self._pool.put(under_way, work):
+            if not self._pool.put(under_way, under_way.run):
                 raise Problem("busy", "this node can't start another thread")
-            await done
+            await done.wait()
             return under_way.result()
         except asyncio.CancelledError:
             under_way.withdraw()

@@ -10,8 +10,7 @@ Rules:
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any
 
@@ -19,22 +18,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 
-from replidict.errors import (
-    ClosedError,
-    DecodingError,
-    DiskFull,
-    EncodingError,
-    HistoryLost,
-    NotCommitted,
-    OutcomeUnknown,
-    ReadTimeout,
-    RemovedError,
-    ReplidictError,
-    StorageError,
-    TransactionConflict,
-)
-
-logger = logging.getLogger(__name__)
+from replidict import errors
 
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER = {"Retry-After": "1"}
@@ -81,10 +65,8 @@ class Problem(Exception):
 
     def __init__(self, name: str, detail: str, headers: Mapping[str, str] | None = None) -> None:
         super().__init__(detail)
-        self.status, self.title = PROBLEMS[name]
-        self.body: dict[str, Any] = {
-            "type": f"urn:replidict:{name}", "title": self.title, "status": self.status, "detail": detail
-        }  # fmt: skip
+        self.status, title = PROBLEMS[name]
+        self.body = dict[str, Any](type=f"urn:replidict:{name}", title=title, status=self.status, detail=detail)
         self.headers = (RETRY_AFTER if name in _RETRY else {}) | dict(headers or {})
 
     def response(self) -> Response:
@@ -92,40 +74,30 @@ class Problem(Exception):
         return JSONResponse(self.body, self.status, self.headers, MEDIA_TYPE)
 
 
-def problem_of(error: ReplidictError) -> Problem:
+def problem_of(error: errors.ReplidictError) -> Problem:
     """Return the `Problem` for an error that the dict raised."""
-    kinds: dict[type[ReplidictError], str] = {
-        RemovedError: "removed",
-        TransactionConflict: "transaction-conflict",
-        DiskFull: "disk-full",
-        NotCommitted: "not-committed",
-        OutcomeUnknown: "outcome-unknown",
-        ReadTimeout: "read-timeout",
-        ClosedError: "closed",
-        StorageError: "storage",
-        DecodingError: "undecodable",
-        EncodingError: "bad-argument",
-        HistoryLost: "history-lost",
+    kinds: dict[type[errors.ReplidictError], str] = {
+        errors.RemovedError: "removed",
+        errors.TransactionConflict: "transaction-conflict",
+        errors.DiskFull: "disk-full",
+        errors.NotCommitted: "not-committed",
+        errors.OutcomeUnknown: "outcome-unknown",
+        errors.ReadTimeout: "read-timeout",
+        errors.ClosedError: "closed",
+        errors.StorageError: "storage",
+        errors.DecodingError: "undecodable",
+        errors.EncodingError: "bad-argument",
+        errors.HistoryLost: "history-lost",
     }
     name = next((name for kind, name in kinds.items() if isinstance(error, kind)), "internal")
     problem = Problem(name, str(error))
-    if isinstance(error, TransactionConflict) and error.keys:
+    if isinstance(error, errors.TransactionConflict) and error.keys:
         problem.body["keys"] = list(error.keys)
     return problem
 
 
-def _answering(problem: Callable[[Any], Problem]) -> Callable[[Request, Exception], Awaitable[Response]]:
-    """Return an exception handler for Starlette. The handler calls `problem` to turn the exception into a `Problem`,
-    and returns the response for it."""
-
-    async def handler(_request: Request, error: Exception) -> Response:
-        return problem(error).response()
-
-    return handler
-
-
-async def _of_the_framework(_request: Request, error: Exception) -> Response:
-    assert isinstance(error, HTTPException)
+def _of_starlette(error: HTTPException) -> Response:
+    """Return the response for one of Starlette's own errors, such as an unknown path."""
     status = error.status_code
     details = {
         404: "there are /, /kv/KEY, /kv, /transaction, /watch, /live, /status, /members, /locks, /healthz, /readyz and "
@@ -139,13 +111,18 @@ async def _of_the_framework(_request: Request, error: Exception) -> Response:
     return JSONResponse(body | {"detail": details.get(status, error.detail)}, status, headers, MEDIA_TYPE)
 
 
-HANDLERS: dict[Any, Any] = {
-    Problem: _answering(lambda problem: problem),
-    ReplidictError: _answering(problem_of),
-    HTTPException: _of_the_framework,
-    ClientDisconnect: _answering(
-        lambda _: Problem("malformed-request", "the client hung up before its request was complete")
-    ),
-    Exception: _answering(lambda _: Problem("internal", "this should not happen; the log of the node says more")),
-}
-"""Maps each type of exception to its handler. Pass this to `Starlette` as `exception_handlers`."""
+async def _handle(_request: Request, error: Exception) -> Response:
+    if isinstance(error, HTTPException):
+        return _of_starlette(error)
+    if isinstance(error, errors.ReplidictError):
+        return problem_of(error).response()
+    if isinstance(error, Problem):
+        return error.response()
+    if isinstance(error, ClientDisconnect):
+        return Problem("malformed-request", "the client hung up before its request was complete").response()
+    return Problem("internal", "this should not happen; the log of the node says more").response()
+
+
+HANDLERS = dict.fromkeys([HTTPException, errors.ReplidictError, Problem, ClientDisconnect, Exception], _handle)
+"""Starlette's `exception_handlers`. The expected errors are listed beside `Exception`, because Starlette raises an
+error again, so that it is logged, if only the handler for `Exception` matches it."""

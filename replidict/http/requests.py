@@ -6,7 +6,7 @@ import json
 import math
 import re
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import msgspec
@@ -43,22 +43,12 @@ _JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?
 _NO_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
-@dataclass(frozen=True)
-class Reading:
+class Reading(NamedTuple):
     """The consistency that a request needs: how recent this node's copy must be, and how long to wait until it is."""
 
     linearizable: bool
     max_staleness: float | None
     timeout: float
-
-
-@dataclass(frozen=True)
-class Page:
-    """Which keys a listing returns."""
-
-    prefix: str
-    after: str | None
-    limit: int
 
 
 def path_of(scope: Scope) -> str:
@@ -81,6 +71,11 @@ def key_of(request: Request, max_bytes: int) -> str:
     if len(encode_key(key)) > max_bytes:
         raise Problem("key-too-long", f"a key may have {max_bytes} bytes, encoded")
     return key
+
+
+def is_utf8(key: str) -> bool:
+    """Whether a key can be encoded as UTF-8. One with a lone surrogate can't, so it has no URL."""
+    return key.isascii() or key == key.encode(errors="ignore").decode()
 
 
 def parameters_of(request: Request, known: set[str]) -> dict[str, str]:
@@ -109,15 +104,14 @@ def _check_escapes(what: str, data: bytes) -> None:
 
 def timeout_of(parameters: dict[str, str]) -> float:
     """Return the timeout of the request in seconds, or the default if the request doesn't set one."""
-    return _number(parameters, "timeout", TIMEOUT, MAX_TIMEOUT)
+    timeout = _seconds(parameters, "timeout", MAX_TIMEOUT)
+    return TIMEOUT if timeout is None else timeout
 
 
 def ttl_of(parameters: dict[str, str]) -> float | None:
     """Return the number of seconds until the key expires, or None if it doesn't."""
-    if "ttl" not in parameters:
-        return None
-    ttl = _number(parameters, "ttl", 0.0, 2.0**31)
-    if not ttl:
+    ttl = _seconds(parameters, "ttl")
+    if ttl == 0:
         raise Problem("bad-argument", "ttl=0: must be a number of seconds above 0")
     return ttl
 
@@ -127,20 +121,18 @@ def reading_of(parameters: dict[str, str]) -> Reading:
     consistency = parameters.get("consistency", "local")
     if consistency not in ("local", "linearizable"):
         raise Problem("bad-argument", f"consistency={consistency[:40]!r}: must be local or linearizable")
-    staleness = None
-    if "max_staleness" in parameters:
-        if consistency == "linearizable":
-            raise Problem("bad-argument", "max_staleness= and consistency=linearizable exclude each other")
-        staleness = _number(parameters, "max_staleness", 0.0, 2.0**31)
-    return Reading(consistency == "linearizable", staleness, timeout_of(parameters))
+    linearizable = consistency == "linearizable"
+    if linearizable and "max_staleness" in parameters:
+        raise Problem("bad-argument", "max_staleness= and consistency=linearizable exclude each other")
+    return Reading(linearizable, _seconds(parameters, "max_staleness"), timeout_of(parameters))
 
 
-def page_of(parameters: dict[str, str]) -> Page:
-    """Return which keys the request asks for."""
+def limit_of(parameters: dict[str, str]) -> int:
+    """Return how many keys a page may have."""
     limit = parameters.get("limit", str(LIMIT))
     if not (limit.isascii() and limit.isdigit() and len(limit) < 9 and 1 <= int(limit) <= MAX_LIMIT):
         raise Problem("bad-argument", f"limit={limit[:40]!r}: must be a whole number from 1 to {MAX_LIMIT}")
-    return Page(parameters.get("prefix", ""), parameters.get("after"), int(limit))
+    return int(limit)
 
 
 def number_of(text: str, name: str) -> int | float:
@@ -154,10 +146,10 @@ def number_of(text: str, name: str) -> int | float:
     )
 
 
-def _number(parameters: dict[str, str], name: str, default: float, most: float) -> float:
+def _seconds(parameters: dict[str, str], name: str, most: float = 2.0**31) -> float | None:
     text = parameters.get(name)
     if text is None:
-        return default
+        return None
     try:
         value = float(text) if text.isascii() and "_" not in text else math.nan
     except ValueError:
@@ -188,11 +180,6 @@ class Condition:
     empty if the header is `*`, which matches every revision."""
 
     @property
-    def any(self) -> bool:
-        """Whether the condition is `*`."""
-        return not self.tags
-
-    @property
     def revision(self) -> int | None:
         """The revision that the condition names, or None if no key can have this ETag. Raises `Problem` if the header
         does not contain exactly one ETag."""
@@ -204,10 +191,9 @@ class Condition:
 
     def holds(self, revision: int | None) -> bool:
         """Return whether the condition holds for a key with this revision. `revision` is None if the key is absent."""
-        found = revision is not None and (
-            self.any or any(text == str(revision) and (self.negated or not weak) for weak, text in self.tags)
-        )
-        return found is not self.negated
+        named = any(text == str(revision) and (self.negated or not weak) for weak, text in self.tags)
+        matches = revision is not None and (named or not self.tags)
+        return matches is not self.negated
 
 
 def condition_of(request: Request) -> Condition | None:
@@ -297,7 +283,7 @@ def transaction_of(body: bytes) -> TransactionBody:
     except (ValueError, RecursionError) as error:  # msgspec's and json's errors are ValueErrors
         raise Problem("bad-argument", f"the body is not a valid transaction: {error}") from None
     for key in (part.key for part in (*asked.compare, *asked.operations)):
-        if key != key.encode(errors="ignore").decode():
+        if not is_utf8(key):
             raise Problem("bad-argument", f"the key {key[:40]!r} is not UTF-8")
     for compare in asked.compare:
         if compare.absent is (compare.revision is not None):

@@ -142,7 +142,7 @@ class LimitedConnection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._since = self.loop.time()
-        self._look_again()
+        self._check = self.loop.call_later(CHECK_SECONDS, self._look)
         if len(self.connections) <= MAX_CONNECTIONS:
             return
         why = f"new clients are refused, because {MAX_CONNECTIONS} are connected: check them, and `ulimit -n`"
@@ -197,14 +197,13 @@ class LimitedConnection(H11Protocol):
     def shutdown(self) -> None:
         if self._refused:
             self.transport.abort()
-            return
-        if self._is_stream:
+        elif self._is_stream:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
             self.transport.write(self.conn.send(h11.EndOfMessage()) or b"")
             self.transport.close()
-            return
-        super().shutdown()
+        else:
+            super().shutdown()
 
     @override
     def resume_writing(self) -> None:
@@ -216,11 +215,14 @@ class LimitedConnection(H11Protocol):
         return self.cycle is not None and self.cycle.response_complete
 
     @property
+    def _responding(self) -> bool:
+        """Whether a response has begun, but is not complete."""
+        return self.cycle is not None and self.cycle.response_started and not self._answered
+
+    @property
     def _is_stream(self) -> bool:
         """Whether the current response is a stream of events, which does not end by itself."""
-        return (
-            self.cycle is not None and STREAM in self.cycle.scope and self.cycle.response_started and not self._answered
-        )
+        return self._responding and STREAM in self.cycle.scope
 
     @property
     def _is_over(self) -> bool:
@@ -228,16 +230,13 @@ class LimitedConnection(H11Protocol):
         request has been answered, or if part of its body is missing."""
         return self._answered or self.conn.their_state is h11.SEND_BODY
 
-    def _look_again(self) -> None:
-        self._check = self.loop.call_later(CHECK_SECONDS, self._look)
-
     def _look(self) -> None:
-        self._look_again()
-        before, self._unsent = self._unsent, self.transport.get_write_buffer_size()
-        unsent = self._unsent
-        under_way = self.cycle is not None and self.cycle.response_started and not self._answered
-        if unsent < before or (under_way and not unsent):
+        """Disconnect the client if it is too slow (rule 1). Runs every `CHECK_SECONDS`."""
+        self._check = self.loop.call_later(CHECK_SECONDS, self._look)
+        unsent = self.transport.get_write_buffer_size()
+        if unsent < self._unsent or (self._responding and not unsent):
             self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
+        self._unsent = unsent
         waited = self.loop.time() - self._since
         idle = self.timeout_keep_alive_task is not None and not self.conn.trailing_data[0]
         if unsent > 0:
@@ -261,10 +260,10 @@ class LimitedConnection(H11Protocol):
         self._refused = True
         self._since = self.loop.time()
         self._unset_keepalive_if_required()
-        if self.cycle is not None and not self.cycle.response_complete:
-            if self.cycle.response_started:
-                self._cut()  # the client would mistake an error response for part of the current one
-                return
+        if self._responding:
+            self._cut()  # the client would mistake an error response for part of the current one
+            return
+        if self.cycle is not None and not self._answered:
             self.cycle.disconnected = True
             self.cycle.message_event.set()
         body = json.dumps(problem.body).encode()
@@ -450,7 +449,7 @@ SECONDS = 1.0
 """How long it may take to send a message, in seconds."""
 
 
-def tell(*news: str) -> None:
+def notify(*news: str) -> None:
     """Send assignments such as `"READY=1"` to systemd. Errors are only logged."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address or sys.platform == "win32":
@@ -463,7 +462,7 @@ def tell(*news: str) -> None:
             manager.connect(address)
             manager.send("\n".join(news).encode())
     except OSError as error:
-        logger.warning("the service manager at NOTIFY_SOCKET=%r can't be told %s: %s", address, ", ".join(news), error)
+        logger.warning("can't send %s to the service manager at NOTIFY_SOCKET=%r: %s", ", ".join(news), address, error)
 
 
 # -- process ----------------------------------------------------------------------------------------------------------
@@ -504,7 +503,7 @@ def run(
                     _share(name, d)
                 host, port = bound.getsockname()[:2]
                 server = HttpServer(asgi(d, token=token), bound, options)
-                signals.heed(d, server)
+                signals.opened(d, server)
                 _serve(name, d, server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
     except _StoppedEarly:
         logger.info("%s: stopped before it was open", name)
@@ -528,7 +527,7 @@ class _Signals:
         else:
             signal.signal(signal.SIGHUP, self._read_certificates)
 
-    def heed(self, d: ReplicatedDict[Any, Any], server: HttpServer) -> None:
+    def opened(self, d: ReplicatedDict[Any, Any], server: HttpServer) -> None:
         """Call this as soon as the node is open. Before this call, SIGTERM and SIGINT interrupt the opening of the
         node. Afterwards, they stop `server`."""
         self._opened = d, server
@@ -539,7 +538,7 @@ class _Signals:
     def _stop(self, *_: object) -> None:
         if self._opened is None:
             raise _StoppedEarly
-        tell("STOPPING=1", "STATUS=Finishing requests in progress")
+        notify("STOPPING=1", "STATUS=Finishing requests in progress")
         self._opened[1].stop()
 
     def _read_certificates(self, *_: object) -> None:
@@ -564,7 +563,7 @@ def _serve(name: str, d: ReplicatedDict[Any, Any], server: HttpServer, at: str) 
     server.start()
     serves = f"HTTP on http://{at}, the other nodes on {d.status().address}"
     logger.info("%s: %s", name, serves)
-    tell("READY=1", f"STATUS={serves}")
+    notify("READY=1", f"STATUS={serves}")
     while not server.wait(LOOK_SECONDS):  # on Windows, signals are handled only between waits
         pass
     status = d.status()

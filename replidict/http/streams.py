@@ -115,16 +115,16 @@ class Watches:
         self._open -= 1
 
     async def _events(self, watch: Watch[str, Any]) -> AsyncGenerator[str]:
-        told = -1
+        last_id = -1
         try:
             async with watch:
                 while True:
-                    change = await watch.next(0 if told < 0 else HEARTBEAT_SECONDS)
+                    change = await watch.next(0 if last_id < 0 else HEARTBEAT_SECONDS)
                     if change is not None:
                         yield f"id: {change.revision}\ndata: {_data(change)}\n\n"
                     else:  # a heartbeat, with an id if the revision has changed (rule 1)
-                        yield ":\n\n" if watch.revision == told else f":\nid: {watch.revision}\n\n"
-                    told = watch.revision
+                        yield ":\n\n" if watch.revision == last_id else f":\nid: {watch.revision}\n\n"
+                    last_id = watch.revision
         except HistoryLost as lost:
             yield f"event: history-lost\ndata: {json.dumps({'oldest': lost.oldest, 'current': lost.current})}\n\n"
         except EncodingError as error:
@@ -136,20 +136,20 @@ class Watches:
 def _data(change: Change[str, Any]) -> str:
     events = []
     for event in change.events:
-        said: dict[str, object] = {"kind": event.kind, "key": event.key}
+        fields: dict[str, object] = {"kind": event.kind, "key": event.key}
         if event.kind == "set":
-            said["value"] = _shown(event.value, said)
-        said["previous"] = _shown(event.previous, said)
-        events.append(said)
+            fields["value"] = _shown(event.value, fields)
+        fields["previous"] = _shown(event.previous, fields)
+        events.append(fields)
     return to_json({"revision": change.revision, "events": events})
 
 
-def _shown(value: Any, said: dict[str, object]) -> Json:
-    """Return the value as JSON. If that is impossible, return null and add the reason to `said`."""
+def _shown(value: Any, fields: dict[str, object]) -> Json:
+    """Return the value as JSON. If that is impossible, return null and add the reason to `fields`."""
     try:
         return Json(to_json(value))
     except (TypeError, ValueError, RecursionError, NotImplementedError):
-        said["unshown"] = f"JSON can't represent this {type(value).__name__}"
+        fields["unshown"] = f"JSON can't represent this {type(value).__name__}"
         return Json("null")
 
 
@@ -166,7 +166,7 @@ def _shown(value: Any, said: dict[str, object]) -> Json:
 #    that the rest of the page stays up to date during an election.
 
 
-MAX_LOOKING = 32
+MAX_PAGES = 32
 """The maximum number of `/live` streams that can be open at once."""
 
 EVERY = 1.0
@@ -198,12 +198,12 @@ class Live:
         parameters_of(request, set())
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
-        if self._open >= MAX_LOOKING:
-            raise Problem("busy", f"{MAX_LOOKING} pages are connected to this node, its maximum: try another node")
+        if self._open >= MAX_PAGES:
+            raise Problem("busy", f"{MAX_PAGES} pages are connected to this node, its maximum: try another node")
         self._open += 1
         if self._open == 1:
             self._next = asyncio.get_running_loop().create_future()
-            self._tasks = [asyncio.ensure_future(self._ask()), asyncio.ensure_future(self._look())]
+            self._tasks = [asyncio.ensure_future(self._poll_members()), asyncio.ensure_future(self._poll_node())]
         return EventStream(self._events(), self._ended)
 
     def _ended(self) -> None:
@@ -216,25 +216,25 @@ class Live:
         while True:
             yield await asyncio.shield(self._next)
 
-    async def _ask(self) -> None:
+    async def _poll_members(self) -> None:
         while True:
             self._members = await self._or(self._members, self._dict.members)
             await asyncio.sleep(EVERY)
 
-    async def _look(self) -> None:
+    async def _poll_node(self) -> None:
         text = ""
         while True:
-            text = await self._or(text, self._said)
+            text = await self._or(text, self._describe)
             self._next.set_result(text)
             self._next = asyncio.get_running_loop().create_future()
-            await self._until_there_is_more()
+            await self._wait_for_change()
 
-    async def _until_there_is_more(self) -> None:
-        before, deadline = self._gist(), time.monotonic() + EVERY
-        while time.monotonic() < deadline and self._gist() == before:
+    async def _wait_for_change(self) -> None:
+        before, deadline = self._summary(), time.monotonic() + EVERY
+        while time.monotonic() < deadline and self._summary() == before:
             await asyncio.sleep(GLANCE)
 
-    def _gist(self) -> object:
+    def _summary(self) -> object:
         status = self._dict.status()
         return status.term, status.leader, status.role, status.connected, self._members != ()
 
@@ -244,7 +244,7 @@ class Live:
             return await self.bulkhead.run(call, WITHIN)
         return before
 
-    def _said(self) -> str:
+    def _describe(self) -> str:
         """Return the data of the status page as one event."""
         locks: tuple[LockInfo, ...] = ()
         with contextlib.suppress(ReplidictError):  # if the node has stopped, the status below says so
