@@ -70,20 +70,11 @@ class Older:
 
 
 def job(name: str, **options: Any) -> Job:
-    scheduler = BackgroundScheduler(timezone="UTC")
-    defaults = {
-        "func": nothing,
-        "trigger": IntervalTrigger(hours=1, timezone="UTC"),
-        "executor": "default",
-        "args": (),
-        "kwargs": {},
-        "name": name,
-        "misfire_grace_time": None,
-        "coalesce": True,
-        "max_instances": 1,
-        "next_run_time": PAST,
-    }
-    return Job(scheduler, name, **defaults | options)
+    """Return a job that is in no store. By default, it runs every hour and is overdue."""
+    hourly = IntervalTrigger(hours=1, timezone="UTC")
+    defaults: dict[str, Any] = {"func": nothing, "trigger": hourly, "next_run_time": PAST, "misfire_grace_time": None}
+    stopped = BackgroundScheduler(timezone="UTC")
+    return stopped.add_job(id=name, name=name, coalesce=True, max_instances=1, **defaults | options)
 
 
 @contextmanager
@@ -150,7 +141,7 @@ def test_jitter_is_kept(replidict_dict: Dict) -> None:
     assert (found.trigger.jitter, found.trigger.triggers[0].jitter) == (9, 7)
 
 
-def test_pickle_is_asked_for(replidict_dict: Dict, caplog: pytest.LogCaptureFixture) -> None:
+def test_pickle_is_asked_for(replidict_dict: Dict) -> None:
     """A job that needs pickle is refused unless the store has `pickle=True`. Other stores neither read pickled jobs nor
     delete them."""
     plain, pickling = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict, pickle=True)
@@ -327,7 +318,7 @@ def test_a_node_that_stops_does_not_end_the_scheduler(replidict_dict: Dict) -> N
         store.get_due_jobs(NOW)
 
 
-def test_nothing_is_due_for_who_is_cut_off() -> None:
+def test_nothing_is_due_without_a_majority() -> None:
     """Without a majority, `get_due_jobs` raises an error, so nothing runs, and APScheduler tries again."""
     with Cluster(3, timeout=3.0) as cluster:
         store = ReplidictJobStore(cluster[0])
@@ -382,7 +373,6 @@ def test_the_dict_may_be_one_for_coroutines(replidict_dict: Dict) -> None:
 
 def test_an_interval_goes_on(replidict_dict: Dict) -> None:
     """A job with an interval runs repeatedly, and its next run time is in the dict."""
-    logging.getLogger("apscheduler").setLevel(logging.ERROR)
     with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (scheduler, ran):
         scheduler.add_job(nothing, "interval", seconds=0.05, id="often", coalesce=True, misfire_grace_time=None)
         assert [ran.get(timeout=WITHIN) for _ in range(3)] == ["often"] * 3

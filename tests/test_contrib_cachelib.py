@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,18 +12,11 @@ from flask_session import Session  # type: ignore[import-untyped]
 
 from replidict import ReplicatedDict
 from replidict.contrib.cachelib import ReplidictCache
-from replidict.contrib.opened import close_all
 from replidict.testing import Cluster
+from tests.test_contrib_opened import close_dicts as close_dicts
 from tests.test_contrib_opened import results_of
 
 Dict = ReplicatedDict[str, Any]
-
-
-@pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for caches that open their dict themselves."""
-    yield tmp_path / "cache"
-    close_all()
 
 
 def test_the_tests_of_cachelib(tmp_path: Path) -> None:
@@ -55,10 +47,10 @@ def test_any_machine_goes_on_with_a_session() -> None:
     assert answers == [str(number) for number in range(2, 61)]
 
 
-def test_flask_caching_keeps_responses(directory: Path) -> None:
+def test_flask_caching_keeps_responses(tmp_path: Path) -> None:
     """Flask-Caching can create the cache from its settings, and can cache whole responses with pickle."""
     app = Flask(__name__)
-    options = {"path": directory, "pickle": True}
+    options = {"path": tmp_path, "pickle": True}
     cache = Cache(app, config={"CACHE_TYPE": "replidict.contrib.cachelib.ReplidictCache", "CACHE_OPTIONS": options})
     made = []
 
@@ -83,12 +75,12 @@ def test_counters_expire(replidict_dict: Dict) -> None:
     assert 0 < attempts <= 51 and 400 < visits <= 501
 
 
-def test_a_dict_or_a_path(replidict_dict: Dict, directory: Path) -> None:
+def test_a_dict_or_a_path(replidict_dict: Dict, tmp_path: Path) -> None:
     """A cache needs either a dict or the arguments to open one. Anything else raises a `TypeError`."""
     for arguments in (
         {},
         {"d": "data"},
-        {"d": replidict_dict, "path": directory},
+        {"d": replidict_dict, "path": tmp_path},
         {"d": replidict_dict, "share": True},
     ):
         with pytest.raises(TypeError, match="path="):

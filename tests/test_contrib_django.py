@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +11,9 @@ from asgiref.sync import ThreadSensitiveContext
 from django.core.exceptions import ImproperlyConfigured
 
 from replidict import Options
-from replidict.contrib import django
 from replidict.contrib.django import ReplidictCache
 from tests.foreign_suites import folder_with_tests_of, outcome, run
+from tests.test_contrib_opened import close_dicts as close_dicts
 from tests.test_dict import in_threads
 
 NEED_PICKLE = {
@@ -28,9 +27,8 @@ QUICK = {"options": Options(durability="process")}
 
 
 @pytest.fixture
-def cache(tmp_path: Path) -> Iterator[ReplidictCache]:
-    yield ReplidictCache(tmp_path / "cache", {"OPTIONS": QUICK})
-    django.close_all()
+def cache(tmp_path: Path) -> ReplidictCache:
+    return ReplidictCache(tmp_path / "cache", {"OPTIONS": QUICK})
 
 
 def test_the_tests_of_django(tmp_path: Path) -> None:
@@ -61,7 +59,7 @@ def test_increments_are_exact(cache: ReplidictCache) -> None:
 
 
 @pytest.mark.parametrize("delta", [1, -1, 0, 10**800, 0.5], ids=["1", "-1", "0", "many digits", "0.5"])
-def test_what_is_gone_is_not_counted_up(cache: ReplidictCache, delta: Any) -> None:
+def test_a_missing_key_is_not_incremented(cache: ReplidictCache, delta: Any) -> None:
     """Incrementing a missing key raises a `ValueError`, and doesn't create the key."""
     with pytest.raises(ValueError, match="Key 'gone' not found"):
         cache.incr("gone", delta)
@@ -86,7 +84,7 @@ def test_all_caches_of_a_directory_are_one_dict(cache: ReplidictCache, tmp_path:
         ReplidictCache(tmp_path / "another", {"OPTIONS": {"no_such_option": 1}})
 
 
-def test_nothing_goes_before_its_time(cache: ReplidictCache) -> None:
+def test_there_is_no_limit_by_default(cache: ReplidictCache) -> None:
     """Without `MAX_ENTRIES` there is no limit, not even Django's default of 300 entries."""
     cache.set_many(dict.fromkeys(map(str, range(400)), 1))
     cache.set("another", 1)
@@ -97,14 +95,11 @@ def test_what_expires_first_makes_room(tmp_path: Path) -> None:
     """If there are `MAX_ENTRIES`, adding another one first removes a third of them: those that expire first, and those
     without a timeout last. Changing an existing entry removes nothing."""
     cache = ReplidictCache(tmp_path / "cache", {"OPTIONS": {**QUICK, "MAX_ENTRIES": 6}})
-    try:
-        cache.set("a", 1, timeout=None)
-        for key in "bcdef":
-            cache.set(key, 1, timeout=100)
-        cache.touch("b", timeout=200)
-        cache.set("c", 2, timeout=200)
-        assert [key for key in "abcdef" if cache.has_key(key)] == list("abcdef")
-        assert cache.add("g", 1)
-        assert [key for key in "abcdefg" if cache.has_key(key)] == list("abcfg")
-    finally:
-        django.close_all()
+    cache.set("a", 1, timeout=None)
+    for key in "bcdef":
+        cache.set(key, 1, timeout=100)
+    cache.touch("b", timeout=200)
+    cache.set("c", 2, timeout=200)
+    assert [key for key in "abcdef" if cache.has_key(key)] == list("abcdef")
+    assert cache.add("g", 1)
+    assert [key for key in "abcdefg" if cache.has_key(key)] == list("abcfg")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,15 +18,9 @@ from replidict import Options, ReplicatedDict
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.opened import close_all
 from replidict.testing import Cluster
+from tests.test_contrib_opened import close_dicts as close_dicts
 
 Dict = ReplicatedDict[str, Any]
-
-
-@pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for stores that open their dict themselves."""
-    yield tmp_path / "store"
-    close_all()
 
 
 def test_it_has_the_librarys_protocols(replidict_dict: Dict) -> None:
@@ -159,22 +153,22 @@ def test_any_machine_goes_on(replidict_cluster: Cluster) -> None:
     asyncio.run(main())
 
 
-def test_a_store_opens_its_dict(directory: Path) -> None:
+def test_a_store_opens_its_dict(tmp_path: Path) -> None:
     """A store that was given a path works in any event loop, and again after it was closed. Other stores in the process
     share its dict, and other processes its node."""
-    store = ReplidictStore(path=directory)
+    store = ReplidictStore(path=tmp_path)
 
     async def count() -> int:
         async with store:
             number = (await store.get("count") or {"number": 0})["number"] + 1
             await store.put("count", {"number": number})
-        assert await ReplidictStore(path=str(directory)).get("count") == {"number": number}
+        assert await ReplidictStore(path=str(tmp_path)).get("count") == {"number": number}
         return int(number)
 
     assert [asyncio.run(count()) for _ in range(3)] == [1, 2, 3]
     close_all()
     assert asyncio.run(count()) == 4
-    with ReplicatedDict[str, Any](directory, share=True) as other:
+    with ReplicatedDict[str, Any](tmp_path, share=True) as other:
         assert other.get("key_value/default_collection/count", linearizable=True) == {"number": 4}
 
 

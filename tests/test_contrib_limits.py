@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ import limits.aio.strategies
 import limits.strategies
 import pytest
 from flask import Flask
+from flask.testing import FlaskClient
 from flask_limiter import Limiter
 from limits.errors import ConfigurationError, StorageError
 from limits.limits import RateLimitItemPerMinute, RateLimitItemPerYear
@@ -21,21 +21,14 @@ from limits.storage import storage_from_string
 
 from replidict import Options, ReplicatedDict
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
-from replidict.contrib.opened import close_all
 from replidict.testing import Cluster
 from tests.clusters import wait_until
 from tests.test_contrib_opened import Unreadable, results_of
+from tests.test_contrib_opened import close_dicts as close_dicts
 
 Dict = ReplicatedDict[str, Any]
 
 STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
-
-
-@pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory for storages that open their dict themselves."""
-    yield tmp_path / "limits"
-    close_all()
 
 
 def test_the_tests_of_limits(tmp_path: Path) -> None:
@@ -88,7 +81,7 @@ def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
     assert (storage.get("alice"), storage.incr("alice", 60), storage.get("alice")) == (0, 1, 1)
 
 
-def test_keys_do_not_meet(replidict_dict: Dict) -> None:
+def test_keys_do_not_collide(replidict_dict: Dict) -> None:
     """Storages with different prefixes, different kinds of windows and other keys in the dict don't interfere."""
     replidict_dict["mine"] = 1
     first, second = ReplidictStorage(d=replidict_dict), ReplidictStorage(d=replidict_dict, prefix="second/")
@@ -105,21 +98,21 @@ def test_values_of_others_are_not_decoded(tmp_path: Path) -> None:
         assert asyncio.run(AsyncReplidictStorage(d=d).get("alice")) == 0
 
 
+def limited_app(**settings: Any) -> tuple[FlaskClient, Limiter]:
+    """Return a client of a Flask application that has one page, and the limiter with these settings."""
+    app = Flask(__name__)
+    limiter = Limiter(lambda: "alice", app=app, **settings)
+    app.add_url_rule("/", "page", lambda: "hello")
+    return app.test_client(), limiter
+
+
 def test_without_a_majority(replidict_cluster: Cluster) -> None:
     """Without a majority, Flask-Limiter counts in memory. Once there is one again, it counts in the dict."""
     d = replidict_cluster[0]
-    app = Flask(__name__)
     options: dict[str, Any] = {"d": d, "timeout": 0.5}
-    limiter = Limiter(
-        lambda: "alice",
-        app=app,
-        storage_uri="replidict:",
-        storage_options=options,
-        default_limits=["1000/day"],
-        in_memory_fallback=["1/day"],
+    client, limiter = limited_app(
+        storage_uri="replidict:", storage_options=options, default_limits=["1000/day"], in_memory_fallback=["1/day"]
     )
-    app.add_url_rule("/", "page", lambda: "hello")
-    client = app.test_client()
     assert client.get("/").status_code == 200
     storage = ReplidictStorage(wrap_exceptions=True, **options)
     replidict_cluster.partition({0}, {1, 2})
@@ -139,17 +132,10 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
 
 def test_the_log_says_why_there_is_no_storage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If the directory can't be opened, the storage logs why, because Flask-Limiter silently counts in memory."""
-    app = Flask(__name__)
     (tmp_path / "file").touch()
-    Limiter(
-        lambda: "alice",
-        app=app,
-        storage_uri=f"replidict:{tmp_path}/file",
-        default_limits=["1/day"],
-        in_memory_fallback_enabled=True,
-    )
-    app.add_url_rule("/", "page", lambda: "hello")
-    assert [app.test_client().get("/").status_code for _ in range(2)] == [200, 429]
+    uri = f"replidict:{tmp_path}/file"
+    client, _ = limited_app(storage_uri=uri, default_limits=["1/day"], in_memory_fallback_enabled=True)
+    assert [client.get("/").status_code for _ in range(2)] == [200, 429]
     assert f"can't be opened: {tmp_path}/file" in caplog.text
 
 
@@ -160,10 +146,10 @@ def test_each_example_knows_the_storage() -> None:
     assert len(examples) == 3 and all("import replidict.contrib.limits" in each for each in examples)
 
 
-def test_storages_of_a_directory_share_a_dict(directory: Path) -> None:
+def test_storages_of_a_directory_share_a_dict(tmp_path: Path) -> None:
     """All storages of a process with the same URI count together, whether they are for threads or for coroutines."""
     arguments: Any = {"options": Options(durability="process")}
-    uri = f"replidict://{directory}?timeout=5&insecure=false"
+    uri = f"replidict://{tmp_path}?timeout=5&insecure=false"
     plain = [storage_from_string(uri, **arguments) for _ in range(2)]
     limit = RateLimitItemPerMinute(3)
     assert all(limits.strategies.FixedWindowRateLimiter(each).hit(limit) for each in plain)

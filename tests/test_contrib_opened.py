@@ -44,7 +44,7 @@ each_adapter = pytest.mark.parametrize("make", MAKERS, ids=["cachelib", "key_val
 
 
 @pytest.fixture(autouse=True)
-def closed() -> Iterator[None]:
+def close_dicts() -> Iterator[None]:
     """Close what the adapters of the test have opened."""
     yield
     close_all()

@@ -41,9 +41,7 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
         with TestClient(asgi(replidict_dict), base_url="http://localhost") as client:
             served = families(client.get("/metrics").text)
     of_http = {name for name in served if name.startswith(("replidict_http_", "process_"))}
-    changing = {"replidict_watchers"} | {
-        name for name in mine if any(word in name for word in ("digest", "scrub", "room"))
-    }
+    changing = {name for name in mine if any(word in name for word in ("digest", "scrub", "room", "watchers"))}
     assert set(mine) == set(served) - of_http
     assert {name for name in mine if mine[name][:2] != served[name][:2]} == set()
     assert {name for name in set(mine) - changing if mine[name] != served[name]} == set()
@@ -51,7 +49,7 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
     assert [labels["role"] for labels, value in mine["replidict_role"][2] if value] == ["leader"]
 
 
-def test_what_is_no_dict_is_refused_at_once() -> None:
+def test_a_wrong_argument_is_refused_at_once() -> None:
     """A wrong argument is refused when the collector is created, not when the metrics are collected."""
     path: Any = "data"
     with pytest.raises(TypeError, match="'data' is not a ReplicatedDict"):
@@ -61,13 +59,13 @@ def test_what_is_no_dict_is_refused_at_once() -> None:
 def test_nodes_are_told_apart(replidict_cluster: Cluster) -> None:
     """The metrics of each node contain its address and role, and whether it knows a leader."""
     pages = [collected(replidict_cluster[i]) for i in range(3)]
-    (addresses,) = [{page["replidict_node_info"][2][0][0]["address"] for page in pages}]
+    addresses = {page["replidict_node_info"][2][0][0]["address"] for page in pages}
     roles = [labels["role"] for page in pages for labels, value in page["replidict_role"][2] if value]
     assert len(addresses) == 3 and sorted(roles) == ["follower", "follower", "leader"]
     assert [page["replidict_has_leader"][2] for page in pages] == [[({}, 1.0)]] * 3
 
 
-def test_a_closed_dict_is_told_as_stopped(replidict_dict: Dict) -> None:
+def test_a_closed_dict_is_reported_as_stopped(replidict_dict: Dict) -> None:
     """After its dict was closed, a program still exports metrics, which say that the node has stopped."""
     replidict_dict.close()
     page = collected(replidict_dict)

@@ -47,6 +47,11 @@ def start(tmp_path: Path) -> Iterator[Start]:
             coordinator.stop()
 
 
+@pytest.fixture
+def here(start: Start) -> CoordinationDriver:
+    return start(b"here")
+
+
 def test_the_tests_of_tooz(tmp_path: Path) -> None:
     """The library's tests for drivers pass, except those that don't apply to this one."""
     tests = ["--pyargs", "tooz.tests.test_coordination"]
@@ -56,9 +61,8 @@ def test_the_tests_of_tooz(tmp_path: Path) -> None:
     assert len(cases) >= 83
 
 
-def test_a_process_that_dies_leaves(start: Start, tmp_path: Path) -> None:
+def test_a_process_that_dies_leaves(here: CoordinationDriver, tmp_path: Path) -> None:
     """When a process is killed, its members leave immediately, and others get its leadership and its locks."""
-    here = start(b"here")
     here.create_group(b"group").get()
     program = (
         "from tooz.coordination import get_coordinator\n"
@@ -91,9 +95,8 @@ def test_a_process_that_dies_leaves(start: Start, tmp_path: Path) -> None:
     assert here.get_leader(b"group").get() == b"here" and here.get_members(b"group").get() == set()
 
 
-def test_heartbeats_bring_members_back(start: Start) -> None:
+def test_heartbeats_bring_members_back(here: Any) -> None:
     """A member whose lease was lost rejoins its groups with the next heartbeat, and has its capabilities again."""
-    here: Any = start(b"here")
     here.join_group_create(b"group", {"weight": 1})
     here.join_group_create(b"left", {})
     here.leave_group(b"left").get()
@@ -106,9 +109,8 @@ def test_heartbeats_bring_members_back(start: Start) -> None:
     assert here.get_members(b"left").get() == set()
 
 
-def test_a_heartbeat_that_failed_is_made_up_for(start: Start) -> None:
+def test_a_heartbeat_that_failed_is_made_up_for(here: Any) -> None:
     """If a heartbeat fails midway, the next one that succeeds brings the member back into all its groups."""
-    here: Any = start(b"here")
     for group in (b"one", b"two"):
         here.join_group_create(group)
     here._lease.revoke()
@@ -120,9 +122,8 @@ def test_a_heartbeat_that_failed_is_made_up_for(start: Start) -> None:
         assert here.get_members(group).get() == {b"here"}
 
 
-def test_heartbeats_bring_back_who_joined_without_an_answer(start: Start) -> None:
+def test_heartbeats_restore_a_join_that_timed_out(here: Any) -> None:
     """If a member joins a group or changes its capabilities, but the call times out, a heartbeat restores them, too."""
-    here: Any = start(b"here")
     here.create_group(b"group").get()
     changes = [(here.join_group, {"weight": 1}), (here.update_capabilities, {"weight": 2})]
     for change, capabilities in changes:
@@ -134,9 +135,8 @@ def test_heartbeats_bring_back_who_joined_without_an_answer(start: Start) -> Non
         assert here.get_members_with_capabilities(b"group").get() == {b"here": capabilities}
 
 
-def test_a_member_that_could_not_leave_is_still_one(start: Start) -> None:
+def test_a_member_that_could_not_leave_is_still_one(here: Any) -> None:
     """If leaving a group fails, the member is still in it, and rejoins it when its lease was lost."""
-    here: Any = start(b"here")
     here.join_group_create(b"group", {"weight": 1})
     fail_next(here._d, NotCommitted)
     with pytest.raises(coordination.ToozConnectionError):
@@ -146,9 +146,8 @@ def test_a_member_that_could_not_leave_is_still_one(start: Start) -> None:
     assert here.get_members_with_capabilities(b"group").get() == {b"here": {"weight": 1}}
 
 
-def test_no_heartbeat_brings_back_who_leaves(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_heartbeat_restores_a_member_that_leaves(here: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a member leaves a group while a heartbeat rejoins it, it has left."""
-    here: Any = start(b"here")
     here.join_group_create(b"group")
     here._lease.revoke()
     leaving = threading.Thread(target=here.leave_group, args=(b"group",))
