@@ -436,7 +436,8 @@ def test_where_it_listens() -> None:
         with listening(address) as bound:
             assert bound.getsockname()[0] == host
             check_protected(bound, None)
-    for address in ("8001", "localhost", ":x", ":65536", "::1:8001", "[::1]8001", "", ":-1", "[fe80::1%nowhere]:1"):
+    invalid = ["8001", "localhost", ":x", ":65536", "::1:8001", "[::1]8001", "", ":-1", "[fe80::1%nowhere]:1", "a..b:1"]
+    for address in invalid:
         with pytest.raises(ReplidictError, match=r"address|can't listen"):
             listening(address)
 

@@ -313,7 +313,7 @@ def listening(address: str) -> socket.socket:
         raise ReplidictError(f"bad address {address!r}: must be ':8001' or 'host:8001'")
     try:
         found = socket.getaddrinfo(host or "127.0.0.1", int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except OSError as error:
+    except (OSError, UnicodeError) as error:  # the latter if a label of the host name is empty or too long
         raise ReplidictError(f"can't listen on {address}: {error}") from error
     family, _, _, _, target = min(found, key=lambda each: each[0] != socket.AF_INET)  # prefer IPv4 for localhost
     # asyncio sets TCP_NODELAY only on sockets with an explicit protocol
