@@ -12,8 +12,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 from types import ModuleType
+from typing import TypeVar
 
 import pysyncobj
 import pytest
@@ -21,6 +23,8 @@ import pytest
 import replidict
 
 ROOT = Path(replidict.__file__).parent
+
+Node = TypeVar("Node", bound=ast.AST)
 
 FLOORS = [
     ["__main__"],
@@ -121,18 +125,18 @@ def parse(module: str) -> ast.Module:
     return ast.parse(path_of(module).read_text())
 
 
+def nodes(module: str, kind: type[Node]) -> list[Node]:
+    """Return all nodes of this kind in a module's syntax tree."""
+    return [node for node in ast.walk(parse(module)) if isinstance(node, kind)]
+
+
 @cache
 def imports(module: str) -> frozenset[str]:
     """Return the full names of the modules that a module imports, including those that only type checkers see."""
-    found = set()
-    for node in ast.walk(parse(module)):
-        if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0 and node.module is not None, f"{module}: a relative import"
-            for alias in node.names:
-                inner = f"{node.module}.{alias.name}"
-                found.add(inner if path_exists(inner) else node.module)
+    found = {alias.name for node in nodes(module, ast.Import) for alias in node.names}
+    for node in nodes(module, ast.ImportFrom):
+        assert node.level == 0 and node.module is not None, f"{module}: a relative import"
+        found |= {inner if path_exists(inner := f"{node.module}.{each.name}") else node.module for each in node.names}
     return frozenset(found)
 
 
@@ -144,7 +148,7 @@ def inner_imports(module: str) -> set[str]:
     """Return the modules of the package that a module imports, without `replidict.`."""
     found = {name.removeprefix("replidict.") for name in imports(module) if name.startswith("replidict.")}
     if folder_of(module) != "contrib":
-        assert "replidict" not in imports(module), f"{module} imports the package itself, and with it the roof"
+        assert "replidict" not in imports(module), f"{module} imports the package itself, and so all floors above it"
     return found
 
 
@@ -155,7 +159,7 @@ def folder_of(module: str) -> str:
 def floor_of(module: str) -> int:
     """Return the number of the module's floor, counted from the top."""
     numbers = [number for number, floor in enumerate(FLOORS) if folder_of(module) in floor]
-    assert numbers, f"replidict.{module} stands on no floor: say in FLOORS where it belongs"
+    assert numbers, f"replidict.{module} is on no floor: add it to FLOORS"
     return numbers[0]
 
 
@@ -173,7 +177,7 @@ def test_imports_go_down() -> None:
     assert not wrong
 
 
-def test_some_imports_are_never() -> None:
+def test_some_imports_are_forbidden() -> None:
     """A folder that is listed in `NEVER` imports only itself, the ground, and what is listed for it."""
     wrong = []
     for module in modules():
@@ -189,7 +193,7 @@ def test_some_imports_are_never() -> None:
     assert not wrong
 
 
-def test_contrib_uses_what_everybody_may_use() -> None:
+def test_contrib_uses_only_public_names() -> None:
     """Adapters use only the public names of the package. They don't import each other, except for `contrib.opened`."""
     allowed = {"aio", "contrib.opened"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
@@ -209,21 +213,12 @@ def test_each_extra_is_for_one_adapter() -> None:
     assert not wrong
 
 
-def test_nothing_goes_in_a_circle() -> None:
+def test_no_import_is_circular() -> None:
     """There are no circular imports, including those that only type checkers see."""
     known = {module: inner_imports(module) if module else set() for module in modules()}
     for module, other in UPWARD:
         known[module].remove(other)
-    wrong = []
-    for start in known:
-        reached, waiting = set[str](), [start]
-        while waiting:
-            fresh = known.get(waiting.pop(), set()) - reached
-            reached |= fresh
-            waiting += fresh
-        if start in reached:
-            wrong.append(start)
-    assert not wrong
+    TopologicalSorter(known).prepare()  # raises `CycleError`, which names the modules
 
 
 @pytest.mark.parametrize("module", ["replidict", "replidict.command.main"])
@@ -256,7 +251,7 @@ def test_no_pickle() -> None:
     for module in modules():
         found = {each for each in imports(module) if each in banned or each.split(".")[0] in banned}
         found -= {"pickle"} if module == "contrib.apscheduler" else set()  # only with `pickle=True`
-        called = {node.id for node in ast.walk(parse(module)) if isinstance(node, ast.Name)}
+        called = {node.id for node in nodes(module, ast.Name)}
         wrong += [f"{module}: {each}" for each in found | called & {"eval", "exec", "__import__"}]
     assert not wrong
 
@@ -272,15 +267,9 @@ def test_the_state_machine_knows_no_outside() -> None:
         own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
-        allowed = (
-            COMPUTES | {"threading", "time", "weakref"} if module == "machine.key_map" else COMPUTES
-        )  # the exception: other threads read the key map
-        assert {folder_of(each) for each in others} <= allowed, f"{module}: {others}"
-        called = {
-            node.func.id
-            for node in ast.walk(parse(module))
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
-        }
+        shared = {"threading", "time", "weakref"} if module == "machine.key_map" else set()  # other threads read it
+        assert {folder_of(each) for each in others} <= COMPUTES | shared, f"{module}: {others}"
+        called = {ast.unparse(node.func) for node in nodes(module, ast.Call)}
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module
 
 
@@ -288,9 +277,8 @@ def test_a_class_name_stands_for_one_class() -> None:
     """Class names are unique in the package, and differ from those of PySyncObj."""
     named: dict[str, list[str]] = {}
     for module in modules():
-        for node in ast.walk(parse(module)):
-            if isinstance(node, ast.ClassDef):
-                named.setdefault(node.name, []).append(module)
+        for node in nodes(module, ast.ClassDef):
+            named.setdefault(node.name, []).append(module)
     assert len(named) > 300
     assert {name: found for name, found in named.items() if len(found) > 1} == FOR_COROUTINES_TOO | CACHES | ENTRIES
     theirs = {
@@ -302,7 +290,7 @@ def test_a_class_name_stands_for_one_class() -> None:
     assert not theirs & set(named)
 
 
-def test_modules_open_with_what_they_are() -> None:
+def test_modules_have_docstrings() -> None:
     """Every module has a docstring."""
     assert not [module for module in modules() if not ast.get_docstring(parse(module))]
 
@@ -350,25 +338,16 @@ def test_every_public_item_inside_is_described() -> None:
     one."""
     missing = []
     for module in modules():
-        loaded = importlib.import_module(f"replidict.{module}" if module else "replidict")
-        for node in ast.walk(parse(module)):
-            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                missing += [
-                    f"{loaded.__name__}.{node.name}.{inner.name}"
-                    for inner in node.body
-                    if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef)
-                    and not inner.name.startswith("_")
-                    and not ast.get_docstring(inner)
-                    and not {"override", "overload"} & {ast.unparse(each) for each in inner.decorator_list}
-                    and not any(ast.unparse(each).endswith(".setter") for each in inner.decorator_list)
-                ]
-        missing += [
-            f"{loaded.__name__}.{node.name}"
-            for node in parse(module).body
-            if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
-            and not node.name.startswith("_")
-            and not ast.get_docstring(node)
-        ]
+        importlib.import_module(f"replidict.{module}" if module else "replidict")
+        classes = [node for node in nodes(module, ast.ClassDef) if not node.name.startswith("_")]
+        for node in (*parse(module).body, *(inner for each in classes for inner in each.body)):
+            if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+                marks = [ast.unparse(each) for each in node.decorator_list]
+                exempt = any(mark in ("override", "overload") or mark.endswith(".setter") for mark in marks)
+                if not (
+                    node.name.startswith("_") or ast.get_docstring(node) or (exempt and node not in parse(module).body)
+                ):
+                    missing.append(f"{module}:{node.lineno}: {node.name}")
     assert not missing
 
 

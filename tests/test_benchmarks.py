@@ -20,31 +20,14 @@ from benchmarks.systems import cluster
 ROOT = Path(__file__).parent.parent
 
 
-def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "benchmarks", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
-
-
 def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> None:
     """A run writes the JSON, tables and Markdown that docs/benchmarks.md is made from, and leaves no files behind."""
     files = tmp_path / "files"
     files.mkdir()
-    done = run(
-        *(
-            "--quick",
-            "floor",
-            "writes",
-            "anatomy",
-            "reads",
-            "--without",
-            "etcd",
-            "--without",
-            "raft",
-            "--without",
-            "diskcache",
-        ),
-        *("--json", str(tmp_path / "out.json"), "--markdown", str(tmp_path / "out.md"), "--directory", str(files)),
-    )
+    command = [sys.executable, "-m", "benchmarks", "--quick", "floor", "writes", "anatomy", "reads"]
+    command += ["--without", "etcd", "--without", "raft", "--without", "diskcache"]
+    command += ["--json", str(tmp_path / "out.json"), "--markdown", str(tmp_path / "out.md"), "--directory", str(files)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert list(files.iterdir()) == []
     found = json.loads((tmp_path / "out.json").read_text())

@@ -36,7 +36,7 @@ DONE = {
 
 
 @contextmanager
-def example(name: str, temporary: Path, by_path: bool = False, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+def example(name: str, temporary: Path, *arguments: str, by_path: bool = False) -> Iterator[subprocess.Popen[str]]:
     """A running example that keeps its data in `temporary`.
 
     It runs as a module in the project's folder. With `by_path`, it runs as a script in another folder, where only
@@ -76,19 +76,22 @@ def running(temporary: Path) -> list[str]:
     return found
 
 
-def assert_nothing_runs(temporary: Path, within: float) -> None:
-    deadline = time.monotonic() + within
-    while left := running(temporary):
-        assert time.monotonic() < deadline, f"still running after {within:g} s: {left}"
-        time.sleep(0.05)
+def assert_nothing_is_left(temporary: Path) -> None:
+    assert running(temporary) == [] and list(temporary.iterdir()) == []
+
+
+def output_of(name: str, temporary: Path, *arguments: str, by_path: bool = True, timeout: float = 150) -> str:
+    """Run an example to its end, and return its output. It must succeed."""
+    with example(name, temporary, *arguments, by_path=by_path) as process:
+        output, _ = process.communicate(timeout=timeout)
+    assert process.returncode == 0, output
+    return output
 
 
 def test_demo(tmp_path: Path) -> None:
     """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
     began = time.monotonic()
-    with example("demo", tmp_path) as process:
-        output, _ = process.communicate(timeout=150)
-    assert process.returncode == 0, output
+    output = output_of("demo", tmp_path, by_path=False)
     lines = output.splitlines()
     last = re.fullmatch(r"All ([\d,]+) entries are on all 3 nodes\.", lines[-1])
     assert last, output
@@ -103,8 +106,7 @@ def test_demo(tmp_path: Path) -> None:
     for figure in ("load", "without a leader", "catch-up", "size on disk"):
         assert any(re.match(rf"  {figure} +[\d.,]+  ", line) for line in lines), figure
     assert "\r" not in output
-    assert_nothing_runs(tmp_path, within=0)
-    assert list(tmp_path.iterdir()) == []
+    assert_nothing_is_left(tmp_path)
     assert time.monotonic() - began < 100  # it takes 60 s on two idle cores
 
 
@@ -120,12 +122,11 @@ def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp
         rest = process.stdout.read()
     if number == signal.SIGKILL:
         assert process.returncode == -signal.SIGKILL
-        assert_nothing_runs(tmp_path, within=15)  # a node first finishes the write that it is making
+        wait_until(lambda: not running(tmp_path), "the nodes have finished their writes and ended", 15)
     else:
         assert process.returncode == 1
         assert rest.endswith(f"stopped: {number.name}\n")
-        assert_nothing_runs(tmp_path, within=0)
-        assert list(tmp_path.iterdir()) == []
+        assert_nothing_is_left(tmp_path)
 
 
 def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
@@ -141,16 +142,13 @@ def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
         rest = process.stdout.read()
     assert process.returncode == 1
     assert "has ended" in rest
-    assert_nothing_runs(tmp_path, within=0)
-    assert list(tmp_path.iterdir()) == []
+    assert_nothing_is_left(tmp_path)
 
 
 @pytest.mark.parametrize("name", DONE)
 def test_example(name: str, tmp_path: Path) -> None:
     """The example runs without a warning, prints the expected last line, and leaves nothing behind."""
-    with example(name, tmp_path, True) as process:
-        output, _ = process.communicate(timeout=60)
-    assert process.returncode == 0, output
+    output = output_of(name, tmp_path, timeout=60)
     assert re.fullmatch(DONE[name], output.splitlines()[-1]), output
     assert list(tmp_path.iterdir()) == []
 
@@ -180,13 +178,10 @@ def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
 
 def test_web_hosts(tmp_path: Path) -> None:
     """The workers on three hosts share a counter and settings, and the job survives the worker that runs it."""
-    with example("web_hosts", tmp_path, True, "2") as process:
-        output, _ = process.communicate(timeout=150)
-    assert process.returncode == 0, output
+    output = output_of("web_hosts", tmp_path, "2")
     last = re.fullmatch(r"60 requests, counted 60 times, by (\d+) processes of 3 hosts", output.splitlines()[-1])
     assert last and int(last[1]) >= 3, output
-    assert_nothing_runs(tmp_path, within=0)
-    assert list(tmp_path.iterdir()) == []
+    assert_nothing_is_left(tmp_path)
 
 
 def test_every_example_is_tested() -> None:

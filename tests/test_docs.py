@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import replidict
 from examples.demo import free_addresses
 from replidict import Options
 from replidict.contrib.opened import close_all
@@ -90,10 +91,8 @@ def test_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) < 200
 
 
-def test_every_error_is_told() -> None:
+def test_every_error_is_explained() -> None:
     """docs/errors.md explains every public error."""
-    import replidict
-
     page = (ROOT / "docs" / "errors.md").read_text()
     errors = [name for name in replidict.__all__ if isinstance(getattr(replidict, name), type)]
     errors = [name for name in errors if issubclass(getattr(replidict, name), Exception)]
@@ -101,7 +100,7 @@ def test_every_error_is_told() -> None:
     assert [name for name in errors if f"`{name}`" not in page] == []
 
 
-def test_every_option_is_told() -> None:
+def test_every_option_is_listed() -> None:
     """docs/options.md lists every option with its default."""
 
     def said(value: object) -> str:

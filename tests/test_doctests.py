@@ -15,7 +15,7 @@ import pkgutil
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout
 from dataclasses import fields, is_dataclass
 from itertools import pairwise
@@ -91,13 +91,12 @@ def arguments_of(function: Any) -> list[str]:
     return [name for name in inspect.signature(function).parameters if name not in ("self", "cls")]
 
 
-def examples() -> Iterator[doctest.DocTest]:
+def examples(modules: Iterable[str]) -> list[doctest.DocTest]:
     finder = doctest.DocTestFinder(exclude_empty=True)
-    for module in MODULES:
-        yield from (test for test in finder.find(sys.modules[module]) if test.examples)
+    return [test for module in modules for test in finder.find(sys.modules[module]) if test.examples]
 
 
-@pytest.mark.parametrize("example", list(examples()), ids=lambda example: example.name.removeprefix("replidict."))
+@pytest.mark.parametrize("example", examples(MODULES), ids=lambda example: example.name.removeprefix("replidict."))
 def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring prints what it shows. It runs with an empty dict `d` and free addresses."""
     monkeypatch.chdir(tmp_path)
@@ -152,7 +151,7 @@ def test_a_method_says_what_goes_in_and_out(name: str) -> None:
     assert [each for each in errors if not hasattr(replidict, each) and not hasattr(builtins, each)] == []
 
 
-def test_the_constructor_is_told() -> None:
+def test_the_constructors_are_explained() -> None:
     """The docstrings of the constructors explain all arguments and the errors, and have an example."""
     for kind in (ReplicatedDict, replidict.TLS):
         said = sections_of(kind)
@@ -163,7 +162,7 @@ def test_the_constructor_is_told() -> None:
 @pytest.mark.parametrize(
     "name", [name for name, kind in CLASSES.items() if is_dataclass(kind) or hasattr(kind, "_fields")]
 )
-def test_each_field_is_told(name: str) -> None:
+def test_each_field_is_explained(name: str) -> None:
     """Each field of a public record is explained, by its own docstring or in the section "Attributes" or "Args"."""
     kind: Any = CLASSES[name]
     wanted = [each.name for each in fields(kind)] if is_dataclass(kind) else list(kind._fields)
@@ -187,14 +186,10 @@ TWINS: list[tuple[type, type]] = [
 ]
 """The classes of `replidict.aio`, each with the class for threads whose docstrings explain its methods."""
 
-
-def aio_examples() -> Iterator[doctest.DocTest]:
-    finder = doctest.DocTestFinder(exclude_empty=True)
-    for info in pkgutil.iter_modules(aio.__path__, "replidict.aio."):
-        yield from (test for test in finder.find(sys.modules[info.name]) if test.examples)
+AIO_EXAMPLES = examples(info.name for info in pkgutil.iter_modules(aio.__path__, "replidict.aio."))
 
 
-@pytest.mark.parametrize("example", list(aio_examples()), ids=lambda example: example.name.removeprefix("replidict."))
+@pytest.mark.parametrize("example", AIO_EXAMPLES, ids=lambda example: example.name.removeprefix("replidict."))
 def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The example in a docstring of `replidict.aio` prints what it shows. It runs with an empty dict `a`."""
     monkeypatch.chdir(tmp_path)
@@ -221,7 +216,7 @@ def test_the_examples_with_await_are_found() -> None:
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef)
     )
-    assert len(list(aio_examples())) == shown > 7
+    assert len(AIO_EXAMPLES) == shown > 7
 
 
 @pytest.mark.parametrize(("kind", "twin"), TWINS, ids=lambda kind: kind.__name__)

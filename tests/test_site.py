@@ -16,6 +16,8 @@ DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), *DOCS.glob("**/*.md")])
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 REFERENCE = "\n".join(page.read_text() for page in (DOCS / "reference").glob("*.md"))
+SHOWN = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
+"""The names whose docstrings the reference shows."""
 
 
 def without_code(page: Path) -> str:
@@ -62,14 +64,12 @@ def test_every_public_name_is_in_the_reference(module: ModuleType) -> None:
     """docs/reference shows the docstring of each name that a module of the package exports."""
     names = [f"{module.__name__}.{name}" for name in module.__all__]
     assert len(names) > 0
-    shown = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
-    assert [name for name in names if name not in shown] == []
-    assert len(shown) == len(set(shown))
+    assert [name for name in names if name not in SHOWN] == []
+    assert len(SHOWN) == len(set(SHOWN))
 
 
 def test_every_adapter_is_in_the_reference() -> None:
     """docs/reference shows each public class and function of `replidict.contrib`."""
-    shown = re.findall(r"^::: (\S+)$", REFERENCE, re.MULTILINE)
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")
@@ -77,7 +77,7 @@ def test_every_adapter_is_in_the_reference() -> None:
         for name in re.findall(r"^(?:class|def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
     ]
     assert len(public) > 5
-    assert [name for name in public if name not in shown] == []
+    assert [name for name in public if name not in SHOWN] == []
 
 
 def test_every_page_is_in_the_navigation() -> None:
