@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from importlib.metadata import version
@@ -76,31 +77,64 @@ def test_each_failure_has_its_exit_status(error: type[Exception], status: int) -
     assert caught.value.exit_code == status
 
 
-def test_a_wrong_command_line_is_a_2() -> None:
-    """A wrong command line ends with an error message and exit status 2, without a traceback."""
-    for arguments in (["nonsense"], ["serve"], ["serve", "--nonsense"]):
-        done = CliRunner().invoke(main, arguments)
-        assert done.exit_code == 2 and "Error: " in done.output and "Traceback" not in done.output
+SERVE = "serve --addr localhost:{port} --http :{port} --bootstrap"
 
 
 @pytest.mark.parametrize(
-    "words",
+    ("line", "why"),
     [
-        ["restore", "backup", ""], ["restore", "", "new"], ["recover", "", "--yes"], ["recover", "node", "", "--yes"],
-        ["inspect", ""], ["backup", ""], ["serve", "--addr", "localhost:9001", "--http", ":8001", "--data", ""],
+        ("nonsense", "No such command"),
+        ("serve", "Missing option"),
+        ("serve --nonsense", "No such option"),
+        # An empty path is usually a shell variable that is not set. It doesn't stand for the current directory.
+        *((line, "the path is empty") for line in ("restore b ''", "restore '' new", "inspect ''", "backup ''")),
+        *((line, "the path is empty") for line in ("recover '' --yes", "recover n '' --yes", f"{SERVE} --data ''")),
+        # NaN passes range checks.
+        *(
+            (f"{line} nan", "nan is not a number of seconds")
+            for line in ("set k v --ttl", "set k v --timeout", "bench --seconds")
+        ),
+        # The program that writes the input may take longer than a node keeps an idle client connected.
+        ("set k --literal", "standard input is not UTF-8"),
+        ("watch a --prefix b", "give KEY or --prefix, not both"),
+        ("set k -5", "set KEY -- -5"),
+        ("set k --litera", "Did you mean"),
+        ("keys --prefix a/", "the prefix is an argument: keys PREFIX"),
+        ("export --prefix=a/", "the prefix is an argument: export PREFIX"),
+        (f"{SERVE} --election-timeout 0.1 --heartbeat 1", "--election-timeout 0.1: must be at least 3 heartbeats (--h"),
+        (f"{SERVE} --heartbeat 0", "Error: --heartbeat 0.0: must be a positive number"),
+        ("keys --cert c --cert-key k --ca a --cert-name ''", "Error: --cert-name ('',): must hold names"),
     ],
-)  # fmt: skip
-def test_an_empty_path_is_refused(words: list[str]) -> None:
-    """An empty path is usually a shell variable that is not set. It doesn't stand for the current directory."""
-    done = CliRunner().invoke(main, words)
-    assert done.exit_code == 2 and "the path is empty" in done.stderr
+)
+def test_a_wrong_command_line(line: str, why: str) -> None:
+    """A wrong command line ends with exit status 2 and a message, before the command connects to a node."""
+    (nobody,) = free_addresses(1)
+    words = shlex.split(line.format(port=nobody.rpartition(":")[2]))
+    done = CliRunner(env={"REPLIDICT_NODE": nobody}).invoke(main, words, input=b"\xff")
+    assert done.exit_code == 2 and why in done.stderr and "Traceback" not in done.output, done.output
 
 
-def test_a_value_that_looks_like_an_option() -> None:
-    """If a negative number is taken for an option, the error says how to pass it. For a mistyped option it doesn't."""
-    for value, hint in (("-5", True), ("--litera", False)):
-        done = CliRunner().invoke(main, ["set", "k", value, "--node", free_addresses(1)[0]])
-        assert (done.exit_code, "set KEY -- -5" in done.output) == (2, hint), done.output
+@pytest.mark.parametrize(
+    ("raised", "printed"),
+    [
+        ("TLS(cert='c', key='k'): not a PEM certificate", "--cert 'c', --cert-key 'k': not a PEM certificate"),
+        (
+            "TLS(cert='c'): it names neither h nor one of names=()",
+            "--cert 'c': it names neither h nor one of --cert-name ()",
+        ),
+        ("give every node the same tls= or secret=", "give every node the same --cert or --secret-file"),
+        ("leave out peers= here, and give join=a:1", "leave out --peer here, and give --join a:1"),
+        ("let it join with voter=False", "let it join with --no-vote"),
+        ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
+        ("longer than Options(max_key_bytes=1): split it", None),
+        ("give it secret=. On the command line that is --secret-file", None),
+    ],
+)
+def test_errors_name_flags(raised: str, printed: str | None) -> None:
+    """An error names the flag instead of the Python argument. Keys, paths and arguments without a flag are kept."""
+    with pytest.raises(click.ClickException) as caught, errors_as_messages():
+        raise SecurityError(raised)
+    assert caught.value.message == (printed or raised)
 
 
 def test_serve_without_the_extra(tmp_path: os.PathLike[str]) -> None:

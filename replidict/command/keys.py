@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Any
 
 import click
-from typing_extensions import override
 
 from replidict.client import Client, follow
 from replidict.command.options import Seconds, as_json_option, asking, check_sizes, reaching, told_if_interrupted
@@ -78,21 +77,7 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         click.echo(shown(value, literal, but="\t\n" if is_terminal(sys.stdout) else None), color=True)
 
 
-class _TakesValue(click.Command):
-    """A command with a VALUE argument. If the value looks like an option, such as -5, the error says how to pass it."""
-
-    @override
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        try:
-            return super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            if error.possibilities:
-                raise
-            said = f"No such option {error.option_name}: if it is the value, write -- before it: set KEY -- -5"
-            raise click.NoSuchOption(error.option_name, said, ctx=ctx) from None
-
-
-@click.command("set", cls=_TakesValue)
+@click.command("set")
 @click.argument("key", type=utf8)
 @click.argument("value", type=utf8, required=False)
 @literal_key_option

@@ -111,7 +111,8 @@ SILENT = {"set", "delete", "serve"}
 
 
 class _Commands(click.Group):
-    """A command group that lists its commands in the order in which they were added."""
+    """A command group that lists its commands in the order in which they were added, and explains how to pass an
+    argument that was mistaken for an option."""
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -126,7 +127,17 @@ class _Commands(click.Group):
     @override
     def invoke(self, ctx: click.Context) -> Any:
         with errors_as_messages():
-            return super().invoke(ctx)
+            try:
+                return super().invoke(ctx)
+            except click.NoSuchOption as error:
+                command, option = ctx.invoked_subcommand, error.option_name
+                if command in ("keys", "export") and option == "--prefix":  # other commands have this option
+                    hint = f"the prefix is an argument: {command} PREFIX"
+                elif command == "set" and not error.possibilities:
+                    hint = "if it is the value, write -- before it: set KEY -- -5"
+                else:
+                    raise
+                raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80})

@@ -9,6 +9,7 @@ import io
 import json
 import math
 import os
+import re
 import sys
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
@@ -102,7 +103,7 @@ def errors_as_messages() -> Iterator[None]:
         yield
     except ReplidictError as error:
         status = next((status for kind, status in _STATUS if isinstance(error, kind)), NOT_DONE)
-        raise Failure(str(error), status) from error
+        raise Failure(_with_flags(str(error)), status) from error
     except OSError as error:
         context = click.get_current_context(silent=True)
         changing = context is not None and context.info_name in CHANGING
@@ -118,7 +119,31 @@ def errors_as_messages() -> Iterator[None]:
     except KeyboardInterrupt as error:
         raise Failure("interrupted", INTERRUPTED) from error
     except ValueError as error:  # an invalid argument
-        raise click.UsageError(str(error)) from error
+        raise click.UsageError(_with_flags(str(error))) from error
+
+
+_FLAGS = {
+    "address=": "--addr", "listen=": "--listen", "peers=": "--peer", "join=": "--join", "voter=False": "--no-vote",
+    "heartbeat=": "--heartbeat", "election_timeout=": "--election-timeout", "secret=": "--secret-file",
+    "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
+}  # fmt: skip
+"""The Python arguments that errors of the package name, and the flags that stand for them."""
+
+_CALL = re.compile(rf"^(?:TLS|Options)\(((?:{'|'.join(_FLAGS)}).*?)\): ")
+# Quoted text, such as a key, is matched first, so that nothing in it is taken for an argument.
+_ARGUMENT = re.compile(rf"""(?<![^\s(])(?:'[^']*'|"[^"]*"|({"|".join(_FLAGS)})(?=([^\s,.:]?)))""")
+
+
+def _with_flags(message: str) -> str:
+    """Replace the Python arguments in an error message with flags: `TLS(key='k')` becomes `--cert-key 'k'`."""
+    if "On the command line" in message:  # it names both
+        return message
+
+    def flag(found: re.Match[str]) -> str:
+        argument, value = found.groups()
+        return found[0] if argument is None else _FLAGS[argument] + (" " if value else "")
+
+    return _ARGUMENT.sub(flag, _CALL.sub(r"\1: ", message))
 
 
 # -- output -----------------------------------------------------------------------------------------------------------
