@@ -90,11 +90,11 @@ class Client:
         deadline = clock() + timeout
         failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
         targets = _targets(address, host, port, deadline)
-        for others, target in zip(range(len(targets))[::-1], targets, strict=True):
+        for tried, target in enumerate(targets):
             now = clock()
             try:
                 # leave time for the other addresses if this one does not answer
-                self._connect(target, now + (deadline - now) / (1 + others))
+                self._connect(target, now + (deadline - now) / (len(targets) - tried))
                 return
             except ReplidictError as error:
                 if isinstance(failed, UnreachableError):  # prefer the error of an address that answered
@@ -189,7 +189,7 @@ class Client:
                 f"{self.address} runs replidict {self._session.peer.release.version}, which can't do this, so nothing "
                 "was done: upgrade it, or ask a node with a newer release"
             )
-        self._look(request)
+        self._check_connected(request)
         framed = self._session.encrypt(self._session.seal(frame(encode(request), self._session.tag_bytes)))
         self.wrote = self.wrote or isinstance(request, msg.WriteRequest)
         try:
@@ -202,7 +202,7 @@ class Client:
             raise
         return request
 
-    def _look(self, request: msg.Request) -> None:
+    def _check_connected(self, request: msg.Request) -> None:
         """Raise an error if the node has closed the connection, for instance because it has stopped or this client was
         idle. If the node has sent a reason, the error contains it."""
         try:
@@ -351,7 +351,7 @@ def follow(
                 if not client.lost:
                     raise
                 why = error
-        client = _next(connect, [*members, client.address], client.timeout, why)
+        client = _reconnect(connect, [*members, client.address], client.timeout, why)
         moved(str(why), client.address)
 
 
@@ -366,7 +366,7 @@ def _others(client: Client, known: list[str]) -> list[str]:
     return [member.address for member in found if ":" in member.address and member.address != client.address]
 
 
-def _next(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
+def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:
     deadline = clock() + timeout
     kind: type[ReplidictError] = UnreachableError
     while True:

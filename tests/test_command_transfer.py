@@ -13,6 +13,7 @@ import threading
 import time
 import tracemalloc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
@@ -56,7 +57,7 @@ def test_every_value_has_a_line(value: Any) -> None:
     assert same(from_line(line), value)
 
 
-def test_what_json_has_stands_there_as_it_is() -> None:
+def test_json_values_are_written_without_tags() -> None:
     """Values that JSON has are written as plain JSON, for other programs. The others have a tag with their type."""
     plain = {"text": "Grüße\n", "big": 2**70, "list": [1, -0.5, None, True], "$": {"a": {}}, "$date": 1}
     assert to_tagged(plain) is not plain and to_tagged(plain) == plain
@@ -108,7 +109,7 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
     """An export contains the state at one moment. Keys that change while it is being sent don't affect it."""
     monkeypatch.setattr(request_handler, "PIECE_BYTES", 1)
     node.set_many({str(number): bytes(100_000) for number in range(200)}, ttl=500)
-    with client_of(node, "plain", timeout=30) as client:
+    with client_of(node, timeout=30) as client:
         parts = client.stream(lambda i, t: msg.ExportRequest(i, t, ""), msg.EntriesAnswer)
         entries = list(next(parts).entries)
         node.set("0", "later")
@@ -143,26 +144,22 @@ def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(transfer, "PATIENCE", 0.1)
     ours, theirs = os.pipe()
     written = threading.Event()
-    read_before = []
 
-    def read_slowly() -> None:
+    def read_slowly() -> int:
         count = 0
         while not written.wait(0.01):
             count += len(os.read(ours, 4096))
-        read_before.append(count)
         while os.read(ours, 1 << 20):
             pass
+        return count
 
-    reader = threading.Thread(target=read_slowly)
-    with open(theirs, "w") as standard:
+    with open(ours, "rb"), ThreadPoolExecutor(1) as pool, open(theirs, "w") as standard:
         monkeypatch.setattr(sys, "stdout", standard)
-        reader.start()
+        read_before = pool.submit(read_slowly)
         (output := Output()).write(bytes(1_000_000))
         written.set()
         output.finish()
-    reader.join()
-    os.close(ours)
-    assert read_before[0] < 500_000
+    assert read_before.result() < 500_000
 
 
 # -- what people have -------------------------------------------------------------------------------------------------
@@ -212,6 +209,9 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
     ("text", "why"),
     [
         ("", "it is empty"),
+        ('{"a": 1,\n"title": "Grüße"}'.encode("cp1252"), "line 2: .* is not UTF-8: save the file as UTF-8"),
+        (SETTINGS.encode("utf-16")[:-1], "save the file as UTF-8"),
+        (pickle.dumps({"a": 1}), "this is a pickle: save what is in it as JSON"),
         ('{"a": 1,\n "b": {"c": 1,\n "c": 2}}', "line 3: duplicate key 'c', first used on line 2"),
         ('{"a": 1}\n{"b": 1}\n{"a": 2}', "line 3: duplicate key 'a', first used on line 1"),
         ('{"a": 1,\n "b": 1e999}', "line 2: 1e999 can't be stored exactly as a float"),
@@ -252,10 +252,10 @@ EXPORT = '{"replidict_export": 1}\n{"key": "a", "value": 1}\n%s\n{"replidict_exp
         (json.dumps(BEGIN) + "\n" + EXPORT % "", "line 2: the end of the export before this line is missing"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_line(text: str, why: str) -> None:
+def test_an_invalid_file(text: str | bytes, why: str) -> None:
     """A file that can't be read without guessing is refused, and the error names the line and the cause."""
     with ints_of_any_size(), pytest.raises(InvalidFile, match=why):
-        read(text.encode())
+        read(text if isinstance(text, bytes) else text.encode())
 
 
 def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
@@ -267,22 +267,11 @@ def test_hints_at_what_was_probably_meant(node: Dict, tmp_path: Path) -> None:
     assert "Hint: 'k*' is not a pattern" in run(node, "export", "k*").stderr
 
 
-def test_another_encoding_is_told() -> None:
-    """Files in a Windows code page, damaged UTF-16 and pickles are refused, and the error says what to do."""
-    with pytest.raises(InvalidFile, match=r"line 2: .* is not UTF-8: save the file as UTF-8"):
-        read('{"a": 1,\n"title": "Grüße"}'.encode("cp1252"))
-    with pytest.raises(InvalidFile, match="this is a pickle: save what is in it as JSON"):
-        read(pickle.dumps({"a": 1}))
-    with pytest.raises(InvalidFile, match="save the file as UTF-8"):
-        read(SETTINGS.encode("utf-16")[:-1])
-
-
 def test_keys_that_are_equal_only_by_chance() -> None:
     """Different keys with the same hash are not duplicates."""
     assert hash(-1) == hash(-2)
-    assert [key for key, _, _ in read((EXPORT % '{"key": -1, "value": 1}\n{"key": -2, "value": 2}').encode())] == [
-        "a", -1, -2,
-    ]  # fmt: skip
+    export = EXPORT % '{"key": -1, "value": 1}\n{"key": -2, "value": 2}'
+    assert [key for key, _, _ in read(export.encode())] == ["a", -1, -2]
 
 
 def test_exports_can_be_filtered_and_joined() -> None:
@@ -339,9 +328,8 @@ def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkey
     monkeypatch.setattr(transfer, "BATCH", 2)
     with cluster(tmp_path, 1, codec=NoFive()) as (node,):
         failed = run(node, "import", "-", given=b'{"a": 1, "b": 2, "c": 3, "d": 5, "e": 6}')
-        assert (
-            failed.exit_code == 4 and "2 of 5 keys are written, and none of the others: 'd': no five" in failed.stderr
-        )
+        assert failed.exit_code == 4
+        assert "2 of 5 keys are written, and none of the others: 'd': no five" in failed.stderr
         assert node == {"a": 1, "b": 2}
         failed = run(node, "import", "-", given=b'{"c": 5}')
         assert failed.exit_code == 1 and failed.stderr == "Error: 'c': no five\n"
@@ -350,9 +338,10 @@ def test_an_import_that_fails_midway_says_how_far_it_came(tmp_path: Path, monkey
 def test_ctrl_c_between_two_batches_of_an_import(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error says how many keys are written, and the exit status is 4, not 130."""
 
-    def batches(checked: Checked) -> Iterator[list[msg.EncodedEntry]]:
-        yield next(all_batches(checked))
-        raise KeyboardInterrupt
+    def batches(checked: Checked, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        if not numbered:
+            yield next(all_batches(checked))
+            raise KeyboardInterrupt
 
     all_batches = Checked.batches
     monkeypatch.setattr(transfer, "BATCH", 2)
@@ -375,7 +364,7 @@ def test_keys_with_their_values(node: Dict) -> None:
 def test_a_pager_that_pauses_misses_no_key(node: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node disconnects a client whose output nobody reads. Once somebody reads on, the remaining keys follow."""
     node.update({number: bytes(1_000_000) for number in range(30)})  # more than the sockets hold
-    found = _pages(lambda: client_of(node, "plain"), True, "", None, None, True)
+    found = _pages(lambda: client_of(node), True, "", None, None, True)
     listed = [next(found)]
     with monkeypatch.context() as impatient:
         impatient.setattr(admission, "STALL_MAX", 0.1)
@@ -397,7 +386,7 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
     assert len(node) == 2
 
 
-def test_an_older_node_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Release 0.2.0 would disconnect at a request that it doesn't know, so the command refuses to send one."""
     with monkeypatch.context() as older, cluster(tmp_path, 1) as (node,):
         older.setattr(handshake, "THIS", Release(2, "0.2.0"))

@@ -22,7 +22,7 @@ from replidict.command.options import (
     asking,
     hint_without_leader,
     reaching,
-    told_if_interrupted,
+    unknown_if_interrupted,
 )
 from replidict.command.output import (
     Failure,
@@ -138,14 +138,13 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
     with ExitStack() as opened:
         client = opened.enter_context(connect())
         asked = client.request(msg.GetStatusRequest, msg.StatusAnswer).status
-        if (
-            asked.address is not None and named_among([asked.address], address) == asked.address
-        ):  # a node that removes itself stops before it can answer, so ask another member
+        # A node that removes itself stops before it can answer, so ask another member.
+        if asked.address is not None and named_among([asked.address], address) == asked.address:
             for peer in asked.connected:
                 with suppress(UnreachableError):
                     client = opened.enter_context(connect(peer))
                     break
-        opened.enter_context(told_if_interrupted(client))
+        opened.enter_context(unknown_if_interrupted(client))
         client.request(lambda i, t: msg.RemovePeerRequest(i, t, address, force), msg.DoneAnswer)
     print_result(as_json, {"done": True, "address": address}, f"{address} is no longer a member.")
 
@@ -196,7 +195,7 @@ def locks(client: Client, as_json: bool) -> None:
 def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> None:
     """Take the lock NAME from the holder with this TOKEN.
 
-    The holder is told that it lost the lock, and its writes with fence= fail. TOKEN is
+    The holder learns that it lost the lock, and its writes with fence= fail. TOKEN is
     what `locks` shows, so a newer holder keeps the lock. The exit status is 1
     if it is not held with that token.
     """
@@ -288,4 +287,4 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
 def _remove(client: Client, prefix: str) -> None:
     listed = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, None, msg.PAGE_MAX, True), msg.KeysAnswer)
     for key in [key for part in listed for key in part.keys]:
-        client.request(lambda i, t: msg.DeleteRequest(i, t, key), msg.ConditionAnswer)  # noqa: B023 -- done before the next key
+        client.request(partial(msg.DeleteRequest, key=key), msg.ConditionAnswer)

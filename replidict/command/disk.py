@@ -120,9 +120,8 @@ def _operation(operation: cmd.Operation | cmd.Write) -> str:
         case cmd.Transact(checks=checks, writes=writes, whole=whole):
             seen = [f"{_field('key', key)} {'absent' if at is None else f'at revision {at}'}" for key, at in checks]
             seen += [] if whole is None else [f"all at revision {whole}"]
-            return f"transaction: {_some(writes, _operation) or 'no writes'}" + (
-                f" if {_some(seen, str)}" if seen else ""
-            )
+            condition = f" if {_some(seen, str)}" if seen else ""
+            return f"transaction: {_some(writes, _operation) or 'no writes'}{condition}"
     fields = msgspec.structs.asdict(operation)
     return _WORDS[type(operation)].format_map({name: _field(name, value) for name, value in fields.items()})
 
@@ -201,13 +200,10 @@ def _show_backup(found: Snapshot, as_json: bool) -> None:
 def _facts(found: Inspected) -> list[tuple[str, object]]:
     behind = found.last_index - found.applied.index
     log = f"{found.first_index} to {found.last_index}, the last of term {found.last_term}"
-    recovery: list[tuple[str, object]] = (
-        [] if found.recovered is None else [("recovered", recovery_in_words(found.recovered))]
-    )
     return [
         ("node", f"{found.identity.address} ({found.identity.node_id})"),
         ("cluster", found.identity.cluster_id),
-        *recovery,
+        *([("recovered", recovery_in_words(found.recovered))] if found.recovered else []),
         ("voters", " ".join(found.members.voters)),
         ("learners", " ".join(found.members.learners) or None),
         ("term", found.vote.term),
@@ -232,6 +228,7 @@ def recovery_in_words(recovered: schema.Recovered) -> str:
 
 
 def _as_dict(found: Inspected) -> dict[str, object]:
+    was = found.recovered
     return {
         "path": str(found.path),
         **msgspec.structs.asdict(found.identity),
@@ -255,9 +252,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
         "damage": found.damage,
         "superseded": found.superseded,
         "removed": found.removed,
-        "recovered": None
-        if (was := found.recovered) is None
-        else {"cluster_id": was.cluster_id, "at": was.at, "certain": was.certain, "members": was.members},
+        "recovered": was and {name: getattr(was, name) for name in ("cluster_id", "at", "certain", "members")},
         "entries": [
             {"index": kept.index, "term": kept.term, "entry": described(kept.command)} for kept in found.entries
         ],
@@ -316,18 +311,17 @@ def _ask(question: str) -> None:
 
 
 def _print_survivors(found: Survivors) -> None:
-    now = time.time()
     rows = [
         (
             each.path,
             each.identity.address,
             each.last_term,
             each.last_index,
-            f"{age(now - each.written)} ago",
+            f"{age(time.time() - each.written)} ago",
             " ".join(each.members.voters),
             "DAMAGED" if each.damage else "furthest" if each is found.furthest else "",
         )
-        for each in (found.chosen, *found.others)
+        for each in found.nodes
     ]
     print_table(["data", "node", "last term", "last index", "written", "voters", ""], rows)
 

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from replidict.client import Client, follow
-from replidict.command.options import Seconds, as_json_option, asking, check_sizes, reaching, told_if_interrupted
+from replidict.command.options import Seconds, as_json_option, asking, check_sizes, reaching, unknown_if_interrupted
 from replidict.command.output import (
     Failure,
     counted,
@@ -112,7 +112,7 @@ def set_value(
     given = read(value, literal) if value is not None else from_input(_read_input(), literal)
     data = encode(given)
     # Connect only now: a node disconnects idle clients, and standard input may have taken long.
-    with connect() as client, told_if_interrupted(client):
+    with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB and client.level >= msg.GetLimitsRequest.since:
             # Ask for the limits first, because a node disconnects a client that sends far too much.
             check_sizes(name, data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer))
@@ -294,10 +294,9 @@ def _pages(
                 for part in client.stream(lambda i, t: kind(i, t, prefix, after, wanted, linearizable), answer):  # noqa: B023
                     if isinstance(part, msg.EntriesAnswer):
                         entries = part.entries
-                        yield from (entry for entry in entries if entry.value is not None)
                     else:
                         entries = [msg.EncodedEntry(key, None) for key in part.keys]
-                        yield from entries
+                    yield from (entry for entry in entries if entry.value is not None or not values)
                     count += len(entries)
                     after = entries[-1].key
             except ReplidictError:
@@ -348,10 +347,10 @@ def watch(
     hint_at_prefix(key or prefix, f"--prefix {start}")
     name = None if key is None else encode_key(read(key, literal_key))
     for revision, events in follow(connect, key=name, prefix=prefix, after=after, moved=moved):
-        if events and as_json:
-            print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
-        elif events:
+        if not as_json:
             _print(revision, events, literal)
+        elif events:
+            print_json({"revision": revision, "events": [_for_scripts(event) for event in events]})
 
 
 def _for_scripts(event: EncodedEvent) -> dict[str, object]:

@@ -82,15 +82,16 @@ def serve(
     if no_vote and join is None:
         raise click.UsageError("--no-vote goes with --join: founders all vote")
     entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
+    for_new_node = bootstrap or peers or join is not None
     if (directory / FILE_NAME).exists():
-        if bootstrap or peers or join is not None:
+        if for_new_node:
             logger.info("%s: %s has a node already: --bootstrap, --peer and --join are for new ones", name, directory)
         # An existing node uses these addresses only to check that they belong to its own cluster.
         entering = {"peers": peers}
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):
                 entering = {"join": join}
-    elif not (bootstrap or peers or join is not None):
+    elif not for_new_node:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join")
     try:
         from replidict.http import server

@@ -209,14 +209,14 @@ def asking(command: Callable[..., None]) -> Callable[..., None]:
     @reaching
     @functools.wraps(command)
     def wrapped(connect: Callable[[], Client], **rest: Any) -> None:
-        with connect() as client, told_if_interrupted(client):
+        with connect() as client, unknown_if_interrupted(client):
             command(client=client, **rest)
 
     return wrapped
 
 
 @contextmanager
-def told_if_interrupted(client: Client) -> Iterator[None]:
+def unknown_if_interrupted(client: Client) -> Iterator[None]:
     """A context manager that raises `OutcomeUnknown` if Ctrl-C interrupts its block after a write was sent."""
     try:
         yield

@@ -29,7 +29,7 @@ import click
 import msgspec
 
 from replidict.client import Client
-from replidict.command.options import as_json_option, asking, check_sizes, reaching, told_if_interrupted
+from replidict.command.options import as_json_option, asking, check_sizes, reaching, unknown_if_interrupted
 from replidict.command.output import (
     Failure,
     counted,
@@ -324,10 +324,8 @@ def _objects(text: str) -> Iterator[FileEntry]:
             split = "each entry of an export needs a line of its own, as `jq -c` writes them"
             raise InvalidFile(split if found == BEGIN else "a later release wrote this export: upgrade replidict", line)
         if at == start and {"key", "value"} <= found.keys() <= {"key", "value", "ttl"}:
-            begin = json.dumps(BEGIN)
-            click.echo(
-                f'Hint: "key" is stored as a key. For an exported entry, put the line {begin} before it', err=True
-            )
+            hint = f'"key" is stored as a key. For an exported entry, put the line {json.dumps(BEGIN)} before it'
+            click.echo(f"Hint: {hint}", err=True)
         yield from (FileEntry(line, key, value) for key, value in found.items())
         end = _end_of_space(text, end)
         line += text.count("\n", at, end)
@@ -430,15 +428,10 @@ class Checked:
                     raise _again(decode(key), line, first[where])
                 first[where] = line
 
-    def batches(self) -> Iterator[list[msg.EncodedEntry]]:
-        """Yield the entries in batches. Each batch is written by one command."""
-        return self._batches("")
-
-    def numbered(self) -> Iterator[list[msg.EncodedEntry]]:
-        """Yield the entries that may belong to a stream or a queue, in batches."""
-        return self._batches("WHERE numbered")
-
-    def _batches(self, where: str) -> Iterator[list[msg.EncodedEntry]]:
+    def batches(self, *, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        """Yield the entries in batches, each for one command. If `numbered` is true, yield only those that may belong
+        to a stream or a queue."""
+        where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
         size = 0
         for row in self._db.execute(f"SELECT key, value, ttl FROM entry {where} ORDER BY rowid"):
@@ -575,8 +568,8 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, as_json: 
             raise Failure(f"{name}: {error}. Nothing was changed") from error
         except sqlite3.Error as error:
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
-        with connect() as client, told_if_interrupted(client):
-            for data in map(msg.encode_entries, checked.numbered()):
+        with connect() as client, unknown_if_interrupted(client):
+            for data in map(msg.encode_entries, checked.batches(numbered=True)):
                 client.request(lambda i, t: msg.CheckEntriesRequest(i, t, data), msg.DoneAnswer)  # noqa: B023
             revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}

@@ -64,6 +64,11 @@ class ClusterAdmin:
                 "secret= or tls="
             )
 
+    def _check_running(self) -> None:
+        """Raise the error that stopped the node, if it has stopped."""
+        if self._node.failure is not None:
+            raise_copy(self._node.failure)
+
     def hand_over(self, to: str | None, seconds: float) -> None:
         """Transfer leadership to the member `to`, or to any other voter if `to` is None, and wait until this node knows
         the new leader. If that fails, the error says why."""
@@ -82,8 +87,7 @@ class ClusterAdmin:
         """Repeat the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
         deadline, lost, why = clock() + seconds, False, "no leader could be reached"
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        self._check_running()
         while True:
             verdict, why = self._ask_leader(change, deadline, lost) or ("lost", why)
             lost = lost or verdict in ("lost", "done")
@@ -96,14 +100,14 @@ class ClusterAdmin:
             # new leader transfer it once more.
             if made(verdict, lost):
                 return
-            if clock() < deadline:
-                continue
-            if lost:
-                raise OutcomeUnknown(
-                    f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be "
-                    "made, now or later: members() tells, or ask again, which does no harm"
-                )
-            raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
+            if clock() >= deadline:
+                break
+        if lost:
+            raise OutcomeUnknown(
+                f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be "
+                "made, now or later: check the members, or ask again, which is safe"
+            )
+        raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
 
     def _ask_leader(self, change: Change, deadline: float, lost: bool) -> tuple[Verdict, str] | None:
         """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `lost` says
@@ -124,8 +128,8 @@ class ClusterAdmin:
             if not begun and not lost:
                 raise
             raise OutcomeUnknown(
-                f"{_named(change)}: this node stopped before it was told the outcome, so it may or may not be "
-                f"made: members() of another node tells ({error})"
+                f"{_named(change)}: this node stopped before it learned the outcome, so it may or may not be "
+                f"made: check the members on another node ({error})"
             ) from error
         except NotCommitted:  # the node was too busy to ask
             if not lost:
@@ -140,12 +144,11 @@ class ClusterAdmin:
             members = self._node.engine.state.committed_members
             if members.node_ids.get(members.named(address)) == node_id:
                 return members
-            if self._node.failure is not None:
-                raise_copy(self._node.failure)
+            self._check_running()
             if clock() >= deadline:
                 raise OutcomeUnknown(
-                    f"{address} was let in, but this node was not told within {rounded(seconds)} s: join again, "
-                    "which does no harm"
+                    f"{address} was admitted, but this node did not learn of it within {rounded(seconds)} s: it is "
+                    "safe to join again"
                 )
             time.sleep(RETRY_PAUSE)
 
@@ -201,8 +204,7 @@ class ClusterAdmin:
                 break
         if answers:
             return answers[0]
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        self._check_running()
         return None
 
 

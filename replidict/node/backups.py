@@ -132,7 +132,7 @@ class Backups:
         on_own_disk = directory.stat().st_dev == self._directory.stat().st_dev
         synced = 0
         if on_own_disk:
-            with self._reading(), closing(self._connect()) as db:
+            with self._reading(), closing(sqlite3.connect(self._node.store.uri, uri=True)) as db:
                 _check_room(directory, used_bytes(db))
 
         def look_up() -> None:
@@ -147,9 +147,6 @@ class Backups:
                 _check_room(directory, 0)
 
         return look_up
-
-    def _connect(self) -> sqlite3.Connection:
-        return sqlite3.connect(self._node.store.uri, uri=True)
 
     def _check_open(self) -> None:
         """Raise the error that stopped the node, if it has stopped."""

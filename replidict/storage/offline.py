@@ -116,10 +116,10 @@ def locked(path: Path) -> Iterator[None]:
     except OSError as error:
         raise StorageError(f"{path}: can't be read: {error}") from error
     try:
-        try:
-            lock(descriptor, shared=True)
-        except OSError as error:
-            raise directory.in_use(path) from error
+        lock(descriptor, shared=True)
+    except OSError as error:
+        raise directory.in_use(path) from error
+    else:
         yield
     finally:
         os.close(descriptor)
@@ -251,8 +251,7 @@ def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, mach
     try:
         check_format(schema.format_of(db), file)
         check_inside(db, file)
-        store = Store(db, file.absolute().as_uri(), log_retain=0, mark=mark)
-        store.load_into(machine)
+        Store(db, file.absolute().as_uri(), log_retain=0, mark=mark).load_into(machine)
     except StorageError as error:
         return str(error)
     return None
@@ -343,14 +342,13 @@ class Survivors:
 
     def refusal(self) -> ReplidictError | None:
         """Return an error that says why the recovery is refused, or None."""
-        nodes = self.nodes
-        for node in nodes:
+        for node in self.nodes:
             if node.damage is not None:
                 return StorageError(node.damage)
         if self.chosen.superseded is not None:
             return RemovedError(f"{self.chosen.path} must not be used again. {self.chosen.superseded}")
         seen: dict[str, Inspected] = {}
-        for node in nodes:
+        for node in self.nodes:
             if node.identity.cluster_id != self.chosen.identity.cluster_id:
                 done = self.chosen.recovered
                 if done is not None and done.cluster_id == node.identity.cluster_id:
