@@ -16,8 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -106,7 +105,7 @@ class Shell:
                 said += piece
         text = said.decode().removesuffix(f"\n{MARK}\n")
         text = re.sub(r"^bash: line \d+: +\d+ (Killed|Terminated).*\n", "", text, flags=re.MULTILINE)
-        text = re.sub("|".join(self._back) or "$^", lambda port: self._back[port[0]], text)
+        text = re.sub("|".join(self._back) or "(?!)", lambda port: self._back[port[0]], text)
         return text if not text or text.endswith("\n") else text + "\n"
 
     def close(self) -> None:
@@ -125,16 +124,6 @@ def free_ports(page: str) -> dict[str, str]:
     ports = sorted({port for step in steps_of(page) for port in PORT.findall(step.command)})
     free = free_addresses(len(ports), OWN_PORTS)
     return dict(zip(ports, sorted(each.rpartition(":")[2] for each in free), strict=True))
-
-
-@contextmanager
-def shell(directory: Path, ports: dict[str, str]) -> Iterator[Shell]:
-    """Open a shell for the commands of a page, and close it at the end."""
-    opened = Shell(directory, ports)
-    try:
-        yield opened
-    finally:
-        opened.close()
 
 
 def form(text: str) -> list[str]:
@@ -158,7 +147,7 @@ def perform(bash: Shell, step: Step) -> str:
 def check(path: Path, directory: Path) -> None:
     """Run a page, and check that each command prints what the page says."""
     page = path.read_text()
-    with shell(directory, free_ports(page)) as bash:
+    with closing(Shell(directory, free_ports(page))) as bash:
         for step in steps_of(page):
             said = perform(bash, step)
             line = page.count("\n", 0, step.start)
@@ -170,7 +159,7 @@ def rewrite(path: Path) -> None:
     page = path.read_text()
     pieces, at = [], 0
     ports = {port: port for step in steps_of(page) for port in PORT.findall(step.command)}
-    with tempfile.TemporaryDirectory() as directory, shell(Path(directory), ports) as bash:
+    with tempfile.TemporaryDirectory() as directory, closing(Shell(Path(directory), ports)) as bash:
         for step in steps_of(page):
             print("$", step.command, file=sys.stderr)
             if LOOKS.match(step.command):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import gc
+import itertools
 import logging
 import os
 import re
@@ -19,17 +20,19 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
-import msgspec
 import pytest
 
-from replidict import Backup, ClosedError, HistoryLost, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict import ClosedError, HistoryLost, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.node import backups
 from replidict.operating_system import user_id
-from replidict.storage import directory, schema, snapshot
+from replidict.storage import directory, offline, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from tests.clusters import Dict, cluster, free_addresses, host_of, wait_until
 from tests.storage_support import small_disk
+
+as_root = pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
 
 
 @pytest.fixture
@@ -59,7 +62,7 @@ def left_in(directory: Path) -> list[str]:
 # -- one backup -----------------------------------------------------------------------------------------------------
 
 
-def test_it_says_whose_it_is(d: Dict, tmp_path: Path) -> None:
+def test_it_records_its_origin(d: Dict, tmp_path: Path) -> None:
     """The backup file records its cluster, node and time. `backup` returns its size, keys, revision and index."""
     before = dt.datetime.now(dt.UTC).replace(microsecond=0)
     made = d.backup(tmp_path / "b")
@@ -67,13 +70,9 @@ def test_it_says_whose_it_is(d: Dict, tmp_path: Path) -> None:
     assert (made.path, made.revision, made.index, made.keys) == (tmp_path / "b", 1, status.applied_index, 3)
     held = snapshot.check(tmp_path / "b")
     assert held.origin is not None and held.size == made.size == made.path.stat().st_size
-    assert (held.origin.cluster_id, held.origin.node_id, held.origin.address) == (
-        status.cluster_id, status.node_id, "local"
-    )  # fmt: skip
+    assert held.origin == schema.Origin(status.cluster_id, status.node_id, "local", held.origin.taken_at)
     assert before <= dt.datetime.fromisoformat(held.origin.taken_at) <= dt.datetime.now(dt.UTC)
-    assert sys.platform == "win32" or made.path.stat().st_mode & 0o077 == 0, (
-        "what only this user could read, only this user can read"
-    )
+    assert sys.platform == "win32" or made.path.stat().st_mode & 0o077 == 0, "only this user can read it"
 
 
 def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
@@ -91,18 +90,12 @@ def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
     assert (left_in(tmp_path), host_of(d).node.store.commits) == (before, commits)
 
 
-def test_who_is_second_is_refused(d: Dict, tmp_path: Path) -> None:
+def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
     """Of several simultaneous backups to the same path, one succeeds and the others are refused."""
 
-    def make(_: int) -> object:
-        try:
-            return d.backup(tmp_path / "b")
-        except FileExistsError as error:
-            return error
-
     with ThreadPoolExecutor(4) as threads:
-        outcomes = list(threads.map(make, range(4)))
-    assert len([each for each in outcomes if isinstance(each, Backup)]) == 1
+        backing_up = [threads.submit(d.backup, tmp_path / "b") for _ in range(4)]
+    assert [type(each.exception()) for each in backing_up if each.exception()] == [FileExistsError] * 3
     assert left_in(tmp_path) == ["b", "d"]
 
 
@@ -125,7 +118,7 @@ def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
     d["still"] = "here"
 
 
-@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+@as_root
 def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
     """If the target's disk is full, the error names the target, no file is left there, and the node keeps running."""
     d["big"] = b"x" * 3_000_000
@@ -138,7 +131,7 @@ def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
     assert d.backup(tmp_path / "b").keys == 5
 
 
-@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+@as_root
 def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
     """A backup to the node's own disk gives up before that is full, because the node needs space to continue."""
     with small_disk(tmp_path / "small", "40m"):
@@ -153,7 +146,7 @@ def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
         assert len(restored(tmp_path / "elsewhere", tmp_path / "r")) == 13
 
 
-def test_a_row_that_is_not_as_it_was_written_ends_the_node(d: Dict, tmp_path: Path) -> None:
+def test_a_damaged_row_stops_the_node(d: Dict, tmp_path: Path) -> None:
     """A backup that finds the node's own database damaged fails, and the node stops with the same error."""
     d.backup(tmp_path / "good")
     damage_a_row(tmp_path / "d")
@@ -172,14 +165,8 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
     monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
     monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
-    arrived, caught, checked = threading.Event(), [], []
-    check = snapshot.check
-
-    def counted(*arguments: Any) -> snapshot.Snapshot:
-        checked.append(1)
-        return check(*arguments)
-
-    monkeypatch.setattr(snapshot, "check", counted)
+    arrived, check = threading.Event(), Mock(wraps=snapshot.check)
+    monkeypatch.setattr(snapshot, "check", check)
     d = ReplicatedDict[str, int](tmp_path / "d")
     d.update({f"k{number}": number for number in range(1000)})
 
@@ -195,21 +182,15 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
             while time.monotonic() < deadline:
                 assert host_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
 
-    def make() -> None:
-        try:
-            d.backup(tmp_path / "b")
-        except ClosedError as error:
-            caught.append(error)
-
     monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else wait_a_little())
-    thread = threading.Thread(target=make)
-    thread.start()
-    assert arrived.wait(30)
-    d.close()
-    with ReplicatedDict[str, int](tmp_path / "d") as again:
-        assert len(again) == 1000
-    thread.join(30)
-    assert (len(caught), looked, len(checked)) == (1, 1, during == "the check")
+    with ThreadPoolExecutor(1) as thread:
+        backing_up = thread.submit(d.backup, tmp_path / "b")
+        assert arrived.wait(30)
+        d.close()
+        with ReplicatedDict[str, int](tmp_path / "d") as again:
+            assert len(again) == 1000
+    assert isinstance(backing_up.exception(), ClosedError)
+    assert (looked, check.call_count) == (1, during == "the check")
     assert left_in(tmp_path) == ["d"]
 
 
@@ -223,7 +204,7 @@ def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.Mo
     assert pauses.count(snapshot.PAUSE) >= 3000 // snapshot.CHECK_ROWS
 
 
-def test_a_node_that_fell_back_has_what_it_acknowledged(tmp_path: Path) -> None:
+def test_a_follower_has_what_it_acknowledged(tmp_path: Path) -> None:
     """A follower's backup includes the writes that were made through this follower."""
     with cluster(tmp_path) as nodes:
         for number, node in enumerate(nodes):
@@ -236,7 +217,7 @@ def test_a_node_that_fell_back_has_what_it_acknowledged(tmp_path: Path) -> None:
 # -- restore --------------------------------------------------------------------------------------------------------
 
 
-def test_all_of_it_goes_on_from_there(d: Dict, tmp_path: Path) -> None:
+def test_a_restored_dict(d: Dict, tmp_path: Path) -> None:
     """A restored dict has the backup's values, types, insertion order, revisions and indices. Its cluster id and node
     id are new, it has no sessions, and it never reuses a revision of the old cluster."""
     d["a"] = "changed"
@@ -269,15 +250,13 @@ def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
     ids = set()
     for name in ("r1", "r2"):
         ReplicatedDict.restore(tmp_path / "b", tmp_path / name, address="127.0.0.1:7999")
-        with closing(sqlite3.connect(tmp_path / name / FILE_NAME)) as db:
-            (data,) = db.execute("SELECT data FROM fact WHERE name = 'identity'").fetchone()
-        identity = msgspec.msgpack.decode(data, type=schema.Identity)
+        identity = offline.inspect(tmp_path / name).identity
         assert identity.address == "127.0.0.1:7999"
         ids |= {identity.cluster_id, identity.node_id}
     assert len(ids) == 4
 
 
-def test_it_listens_where_it_was_told(d: Dict, tmp_path: Path) -> None:
+def test_restored_with_an_address(d: Dict, tmp_path: Path) -> None:
     """A node restored with `address` leads its own cluster there, and can only be opened with that address."""
     (address,) = free_addresses(1)
     d.backup(tmp_path / "b")
@@ -359,7 +338,7 @@ def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None
     assert not (tmp_path / "r").exists()
 
 
-@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+@as_root
 def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
     """If a restore runs out of disk space, it leaves no node behind, and can be repeated elsewhere."""
     d["big"] = b"x" * 3_000_000
@@ -378,13 +357,10 @@ def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, mon
     d["k"] = 1
     made = d.backup(tmp_path / "b")
 
-    def killed(path: Path) -> None:
-        raise SystemExit
-
     with monkeypatch.context() as patched:
         (tmp_path / "r").mkdir()
         patched.setattr(directory, "remove", lambda path: None)
-        patched.setattr(directory, "sync", killed)
+        patched.setattr(directory, "sync", Mock(side_effect=SystemExit))
         with pytest.raises(SystemExit):
             ReplicatedDict.restore(made.path, tmp_path / "r")
     with pytest.raises(StorageError, match="restore it again"):
@@ -407,20 +383,16 @@ def kept(path: Path) -> list[Path]:
     return sorted((path / "snapshots").glob("*.db"))
 
 
-def write_until_kept(d: Dict, path: Path, count: int) -> None:
-    """Write until `count` new snapshots have been taken."""
-    seen, number = set(kept(path)), 0
+def write_until_kept(d: Dict, path: Path) -> None:
+    """Write until a new snapshot has been taken."""
+    before, numbers = set(kept(path)), itertools.count()
 
-    def enough() -> bool:
-        nonlocal number
-        number += 1
-        d["n"] = number
-        d[number % 10] = number
-        seen.update(kept(path))
-        return len(seen) >= before + count
+    def taken() -> bool:
+        number = next(numbers)
+        d["n"] = d[number % 10] = number
+        return bool(set(kept(path)) - before)
 
-    before = len(seen)
-    wait_until(enough, f"{count} snapshots are taken")
+    wait_until(taken, "a snapshot is taken")
 
 
 @pytest.mark.usefixtures("often")
@@ -431,7 +403,7 @@ def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> Non
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, options=Options(snapshot_retain=2)) as d:
         first = None
         while first is None or first in kept(tmp_path / "d"):
-            write_until_kept(d, tmp_path / "d", 1)
+            write_until_kept(d, tmp_path / "d")
             first = first or kept(tmp_path / "d")[0]
         wait_until(lambda: len(kept(tmp_path / "d")) == 2, "the oldest are deleted")
     for number, path in enumerate(kept(tmp_path / "d")):
@@ -485,7 +457,7 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
     """With `snapshot_retain=0`, no thread takes snapshots, and the existing ones are kept."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        write_until_kept(d, tmp_path / "d", 1)
+        write_until_kept(d, tmp_path / "d")
     before = kept(tmp_path / "d")
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as d:
         d["more"] = 1
@@ -503,7 +475,7 @@ def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("often")
-@pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+@as_root
 def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If the disk has no room for snapshots, the node logs one warning, leaves no files behind, and keeps running."""
     path = tmp_path / "small" / "d"

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -44,7 +45,20 @@ from tests.clusters import Dict, cluster, free_addresses, host_of, leader_of, wa
 from tests.wire_support import MODES, Certificates, given
 
 
-def client_of(node: Dict, mode: Mode, certificates: Certificates | None = None, **how: Any) -> Client:
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Dict]:
+    """A cluster of one node."""
+    with cluster(tmp_path, 1) as nodes:
+        yield nodes[0]
+
+
+@pytest.fixture
+def client(node: Dict) -> Iterator[Client]:
+    with client_of(node) as opened:
+        yield opened
+
+
+def client_of(node: Dict, mode: Mode = "plain", certificates: Certificates | None = None, **how: Any) -> Client:
     address = str(node.status().address)
     security = security_for(address, None, None, False) if certificates is None else certificates.security(mode)
     return Client(address, security=security, **how)
@@ -53,20 +67,22 @@ def client_of(node: Dict, mode: Mode, certificates: Certificates | None = None, 
 def exercise(client: Client, node: Dict, name: str) -> None:
     """Make every request that concerns a key."""
     key = encode_key(name)
+
+    def held(kind: Callable[..., msg.Request], *arguments: object) -> bool:
+        return client.request(lambda i, t: kind(i, t, key, *arguments), msg.ConditionAnswer).held
+
     assert client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer).value is None
     revision = client.request(lambda i, t: msg.SetRequest(i, t, key, encode([1])), msg.RevisionAnswer).revision
     assert node.versioned(name) == ([1], revision)
     value = client.request(lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer)
     assert (decode(value.value or b""), value.revision) == ([1], revision)
-    assert not client.request(lambda i, t: msg.AddRequest(i, t, key, encode(2)), msg.ConditionAnswer).held
-    assert not client.request(
-        lambda i, t: msg.ReplaceRequest(i, t, key, encode(2), revision + 9), msg.ConditionAnswer
-    ).held
-    assert client.request(lambda i, t: msg.ReplaceRequest(i, t, key, encode(2), revision), msg.ConditionAnswer).held
+    assert not held(msg.AddRequest, encode(2))
+    assert not held(msg.ReplaceRequest, encode(2), revision + 9)
+    assert held(msg.ReplaceRequest, encode(2), revision)
     assert node[name] == 2
-    assert client.request(lambda i, t: msg.DeleteRequest(i, t, key), msg.ConditionAnswer).held
-    assert not client.request(lambda i, t: msg.DeleteRequest(i, t, key), msg.ConditionAnswer).held
-    assert client.request(lambda i, t: msg.AddRequest(i, t, key, encode(3)), msg.ConditionAnswer).held
+    assert held(msg.DeleteRequest)
+    assert not held(msg.DeleteRequest)
+    assert held(msg.AddRequest, encode(3))
     assert node[name] == 3
 
 
@@ -84,24 +100,23 @@ def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Cert
         assert leader_of(nodes).get("k1", linearizable=True) == 3
 
 
-def test_keys_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_in_order(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are listed in parts: first texts by code point, then other keys by their bytes. `after` continues a list."""
     monkeypatch.setattr(request_handler, "KEYS_BYTES", 10)
     texts = ["", "k", "k1", "k2", "k3", "z", "\ue000", "\U0001f600", "\udc80"]
     others: list[Any] = [1, 2.5, -3, b"bytes", ("a", 1), None, frozenset({1})]
     ordered = [*map(encode_key, sorted(texts)), *sorted(map(encode_key, others))]
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        nodes[0].update(dict.fromkeys([*reversed(texts), *others], 0))
+    node.update(dict.fromkeys([*reversed(texts), *others], 0))
 
-        def listed(prefix: str = "", after: bytes | None = None, limit: int = 1000) -> list[bytes]:
-            parts = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, after, limit, True), msg.KeysAnswer)
-            return [key for part in parts for key in part.keys]
+    def listed(prefix: str = "", after: bytes | None = None, limit: int = 1000) -> list[bytes]:
+        parts = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, after, limit, True), msg.KeysAnswer)
+        return [key for part in parts for key in part.keys]
 
-        assert listed() == ordered
-        for start, after in enumerate(ordered, 1):
-            assert listed(after=after, limit=3) == ordered[start : start + 3]
-        assert listed("k", after=encode_key("k"), limit=2) == [encode_key("k1"), encode_key("k2")]
-        assert listed("k", after=encode_key(1)) == []
+    assert listed() == ordered
+    for start, after in enumerate(ordered, 1):
+        assert listed(after=after, limit=3) == ordered[start : start + 3]
+    assert listed("k", after=encode_key("k"), limit=2) == [encode_key("k1"), encode_key("k2")]
+    assert listed("k", after=encode_key(1)) == []
 
 
 def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,7 +138,7 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
         (lambda i, t: msg.RemovePeerRequest(i, t, "127.0.0.1:1", False), ReplidictError, "is not a member"),
         (lambda i, t: msg.TransferRequest(i, t, "127.0.0.1:1"), ReplidictError, "is not a voter"),
     ]
-    with cluster(tmp_path, 1, options=options) as nodes, client_of(nodes[0], "plain") as client:
+    with cluster(tmp_path, 1, options=options) as nodes, client_of(nodes[0]) as client:
         monkeypatch.setattr(sockets, "resolve", Mock(side_effect=OSError("nobody is called")))
         nodes[0]["k"] = 1
         for make, kind, why in wrong:
@@ -133,13 +148,12 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
         assert len(nodes[0].members()) == 1
 
 
-def test_stored_as_the_program_would(tmp_path: Path) -> None:
+def test_stored_as_the_program_would(node: Dict, client: Client) -> None:
     """Keys and values from clients are stored as the program would encode them, however the client did."""
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
-        client.request(lambda i, t: msg.SetRequest(i, t, one, text), msg.RevisionAnswer)
-        item = nodes[0]._machine.items[1]
-        assert (item.key, item.value) == (encode_key(1), encode("k"))
+    one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
+    client.request(lambda i, t: msg.SetRequest(i, t, one, text), msg.RevisionAnswer)
+    item = node._machine.items[1]
+    assert (item.key, item.value) == (encode_key(1), encode("k"))
 
 
 class Reversed:
@@ -154,7 +168,7 @@ class Reversed:
 
 def test_a_codec_of_the_programs_own(tmp_path: Path) -> None:
     """Clients use the package's codec, even if the program has chosen another one for its values."""
-    with cluster(tmp_path, 1, codec=Reversed()) as nodes, client_of(nodes[0], "plain") as client:
+    with cluster(tmp_path, 1, codec=Reversed()) as nodes, client_of(nodes[0]) as client:
         exercise(client, nodes[0], "key")
 
 
@@ -170,59 +184,57 @@ def full(node: Dict) -> bool:
     return any(client.connection.full for client in list(wire_of(node).clients._clients.values()))
 
 
-def test_a_client_that_is_slow(tmp_path: Path) -> None:
+def test_a_client_that_is_slow(node: Dict, client: Client) -> None:
     """A slow client gets its whole backup, and the node never has more of it in memory than the queue holds."""
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        nodes[0].update({number: bytes(100_000) for number in range(300)})
-        parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
-        first = next(parts)
-        wait_until(lambda: full(nodes[0]), "the queue is full")
-        rest = sum(len(part.data) for part in parts)
-        assert len(first.data) + rest == first.total_bytes
-        wait_until(lambda: not left_over(nodes[0]), "the file is removed")
+    node.update({number: bytes(100_000) for number in range(300)})
+    parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
+    first = next(parts)
+    wait_until(lambda: full(node), "the queue is full")
+    rest = sum(len(part.data) for part in parts)
+    assert len(first.data) + rest == first.total_bytes
+    wait_until(lambda: not left_over(node), "the file is removed")
 
 
-def test_a_client_that_goes_half_way(tmp_path: Path) -> None:
-    """If a client disconnects or stops reading during a backup, the node deletes the backup."""
-    with cluster(tmp_path, 1) as nodes:
-        nodes[0].update({number: bytes(100_000) for number in range(300)})
-        with client_of(nodes[0], "plain") as client:
-            first = next(client.stream(msg.BackupRequest, msg.PieceAnswer))  # the rest is never read
-            assert len(first.data) == request_handler.PIECE_BYTES
-            with pytest.raises(ClosedError):
-                client.request(msg.GetStatusRequest, msg.StatusAnswer)
-        wait_until(lambda: not left_over(nodes[0]), "the file is removed")
-        exercise_anew(nodes[0])
+def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
+    """If a client disconnects or stops reading during a backup, the node deletes the backup. A closed client
+    raises `ClosedError`."""
+    node.update({number: bytes(100_000) for number in range(300)})
+    first = next(client.stream(msg.BackupRequest, msg.PieceAnswer))  # the rest is never read
+    assert len(first.data) == request_handler.PIECE_BYTES
+    with pytest.raises(ClosedError, match="is closed"):
+        client.request(msg.GetStatusRequest, msg.StatusAnswer)
+    wait_until(lambda: not left_over(node), "the file is removed")
+    exercise_anew(node)
 
 
-def test_a_client_that_goes_before_the_first_piece(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a client disconnects while its backup is still being made, the node stops making it."""
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
     monkeypatch.setattr(snapshot, "PAUSE", 1.0)
-    with cluster(tmp_path, 1) as nodes:
-        nodes[0].update(dict.fromkeys(range(300), 1))
-        with client_of(nodes[0], "plain") as client:
-            client._send(msg.BackupRequest, None)
-            wait_until(lambda: bool(left_over(nodes[0])), "it is being made")
-        wait_until(lambda: not left_over(nodes[0]), "the file is removed")
+    node.update(dict.fromkeys(range(300), 1))
+    client._send(msg.BackupRequest, None)
+    wait_until(lambda: bool(left_over(node)), "it is being made")
+    client.close()
+    wait_until(lambda: not left_over(node), "the file is removed")
 
 
-def test_a_node_that_closes_half_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_closes_half_way(
+    node: Dict, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node that is closed while it sends a backup leaves no thread and no file. What a killed process left is deleted
     when the node is opened."""
     monkeypatch.setattr(request_handler, "FULL_PAUSE", 1.0)
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        nodes[0].update({number: bytes(100_000) for number in range(300)})
-        parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
-        next(parts)
-        wait_until(lambda: full(nodes[0]), "the queue is full")
-        nodes[0].close()
-        assert pools(nodes[0]) == []
-        with pytest.raises(ReplidictError, match="lost"):
-            list(parts)
-        assert not left_over(nodes[0])
+    node.update({number: bytes(100_000) for number in range(300)})
+    parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
+    next(parts)
+    wait_until(lambda: full(node), "the queue is full")
+    node.close()
+    assert pools(node) == []
+    with pytest.raises(ReplidictError, match="lost"):
+        list(parts)
+    assert not left_over(node)
     (tmp_path / "n0" / f"{request_handler.ASKED}left by a kill").touch()
-    address = str(nodes[0].status().address)
+    address = str(node.status().address)
     with ReplicatedDict[Any, Any](tmp_path / "n0", address=address) as again:
         assert not left_over(again)
 
@@ -235,7 +247,7 @@ def pools(node: Dict) -> list[str]:
 
 def exercise_anew(node: Dict) -> None:
     """Check that the node still serves clients."""
-    with client_of(node, "plain") as client:
+    with client_of(node) as client:
         exercise(client, node, "anew")
 
 
@@ -261,45 +273,35 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     """Without a quorum, writes and linearizable reads fail in time. The node still answers what it can by itself, even
     if more writes wait than it has threads."""
     key = encode_key("key")
-    with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node, "plain", timeout=0.3) as client:
+    write = partial(msg.SetRequest, key=key, value=key)
+    with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node, timeout=0.3) as client:
         with pytest.raises(NotCommitted, match="not applied and never will be"):
-            client.request(lambda i, t: msg.SetRequest(i, t, key, key), msg.RevisionAnswer)
+            client.request(write, msg.RevisionAnswer)
         with pytest.raises(ReadTimeout):
             client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
             client.request(lambda i, t: msg.JoinRequest(i, t, "127.0.0.1:1", "0" * 32, True, *THIS), msg.JoinedAnswer)
-        waiting = [stack.enter_context(client_of(node, "plain", timeout=600)) for _ in range(20)]
-        ended: list[BaseException] = []
-
-        def write(each: Client) -> None:
-            try:
-                each.request(lambda i, t: msg.SetRequest(i, t, key, key), msg.RevisionAnswer)
-            except ReplidictError as error:
-                ended.append(error)
-
-        threads = [threading.Thread(target=write, args=(each,)) for each in waiting]
-        for thread in threads:
-            thread.start()
+        waiting = [stack.enter_context(client_of(node, timeout=600)) for _ in range(20)]
+        pool = stack.enter_context(ThreadPoolExecutor(20))
+        stack.callback(node.close)  # ends the writes if an assertion fails
+        writes = [pool.submit(each.request, write, msg.RevisionAnswer) for each in waiting]
         busy = host_of(node)._request_handler._pools["waits"]  # type: ignore[union-attr]
         wait_until(lambda: len(busy._work) == 4 and len(busy._threads) == 16, "the threads are busy, and some wait")
-        with client_of(node, "plain") as other:
-            assert other.request(lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer).value == encode(
-                "value"
-            )
+        with client_of(node) as other:
+            found = other.request(lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer)
+            assert found.value == encode("value")
             assert other.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader is None
             assert len(other.request(msg.GetMembersRequest, msg.MembersAnswer).members) == 3
         monkeypatch.setattr(client_module, "GRACE", 60.0)
         with pytest.raises(NotCommitted, match=r"too busy to begin within 0\.3 s"):
-            client.request(lambda i, t: msg.SetRequest(i, t, key, key), msg.RevisionAnswer)
-        with client_of(node, "plain", timeout=600) as leaves:
-            leaves._send(lambda i, t: msg.SetRequest(i, t, key, key), None)
+            client.request(write, msg.RevisionAnswer)
+        with client_of(node, timeout=600) as leaves:
+            leaves._send(write, None)
             wait_until(lambda: len(busy._work) == 5, "one more waits")
-        wait_until(lambda: len(busy._work) == 4, "it is gone, and so is what it asked")
-        assert ended == [], "and no thread was free meanwhile"
+        wait_until(lambda: len(busy._work) == 4, "its request is withdrawn")
+        assert not any(each.done() for each in writes), "no thread was free meanwhile"
         node.close()
-        for thread in threads:
-            thread.join()
-        assert len(ended) == 20
+        assert all(isinstance(each.exception(), ReplidictError) for each in writes)
 
 
 def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -312,7 +314,7 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
         nodes[0]["large"] = bytes(4 * MiB - 100)
         for number in range(20):
             nodes[0][f"{number}" + "x" * (MiB - 100)] = 1
-        deaf = [stack.enter_context(client_of(nodes[0], "plain")) for _ in range(request_handler.POOLS["lists"] + 4)]
+        deaf = [stack.enter_context(client_of(nodes[0])) for _ in range(request_handler.POOLS["lists"] + 4)]
         for place, each in enumerate(deaf):
             for number in range(1, 9):
                 linearizable = number % 2 == 0
@@ -320,7 +322,7 @@ def test_clients_that_never_read_hold_up_nobody(tmp_path: Path, monkeypatch: pyt
                 if place < request_handler.POOLS["lists"]:
                     request = msg.ListKeysRequest(number, 600.0, "", None, 99, linearizable)
                 each._socket.sendall(frame(peer_messages.encode(request)))
-        wait_until(lambda: full(nodes[0]), "they have got more than they take")
+        wait_until(lambda: full(nodes[0]), "a send queue is full")
         for _ in range(3):
             exercise_anew(nodes[0])
             del nodes[0]["anew"]
@@ -337,10 +339,10 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(thread_pool, "IDLE", 0.05)
     with cluster(tmp_path, 1) as nodes:
         assert pools(nodes[0]) == []
-        with client_of(nodes[0], "plain") as client:
+        with client_of(nodes[0]) as client:
             for number in range(3):
                 exercise(client, nodes[0], f"k{number}")
-                wait_until(lambda: len(pools(nodes[0])) <= 3, "who has nothing to do goes, and no more are begun")
+                wait_until(lambda: len(pools(nodes[0])) <= 3, "idle threads have ended, and no more were started")
         wait_until(lambda: pools(nodes[0]) == [], "the threads are gone")
         monkeypatch.setattr(thread_pool, "IDLE", 300.0)
         exercise_anew(nodes[0])
@@ -348,18 +350,13 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
     assert time.monotonic() < begun + 60, "closing waits for no thread that has nothing to do"
 
 
-def test_no_more_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_more_threads(node: Dict, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the system can't start another thread, the client gets an error, and the node keeps running."""
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-
-        def refuse(run: object, arguments: object) -> None:
-            raise RuntimeError("can't start new thread")
-
-        with monkeypatch.context() as patched:
-            patched.setattr(_thread, "start_new_thread", refuse)
-            with pytest.raises(ReplidictError, match="can't start another thread"):
-                client.request(lambda i, t: msg.GetRequest(i, t, encode_key("key"), False), msg.ValueAnswer)
-        exercise(client, nodes[0], "key")
+    with monkeypatch.context() as patched:
+        patched.setattr(_thread, "start_new_thread", Mock(side_effect=RuntimeError("can't start new thread")))
+        with pytest.raises(ReplidictError, match="can't start another thread"):
+            client.request(lambda i, t: msg.GetRequest(i, t, encode_key("key"), False), msg.ValueAnswer)
+    exercise(client, node, "key")
 
 
 # -- connections ------------------------------------------------------------------------------------------------------
@@ -399,15 +396,15 @@ def test_an_address_that_hangs(tmp_path: Path) -> None:
         exercise(client, node, "key")
 
 
-def test_a_connection_lost_between(tmp_path: Path) -> None:
+def test_a_connection_lost_between(node: Dict, client: Client) -> None:
     """Once the connection is lost, further writes raise `NotCommitted`, and reads raise `UnreachableError`."""
-    with cluster(tmp_path, 1) as nodes, client_of(nodes[0], "plain") as client:
-        exercise(client, nodes[0], "key")
-        nodes[0].close()
-        with pytest.raises(NotCommitted, match="lost before this was asked"):
-            client.request(lambda i, t: msg.DeleteRequest(i, t, encode_key("key")), msg.ConditionAnswer)
-        with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
-            client.request(msg.GetStatusRequest, msg.StatusAnswer)
+    exercise(client, node, "key")
+    node.close()
+    with pytest.raises(NotCommitted, match="lost before this was asked"):
+        client.request(lambda i, t: msg.DeleteRequest(i, t, encode_key("key")), msg.ConditionAnswer)
+    with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
+        client.request(msg.GetStatusRequest, msg.StatusAnswer)
+    client.close()
     with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
         client.request(msg.GetStatusRequest, msg.StatusAnswer)
 
@@ -417,8 +414,8 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
     `UnreachableError`."""
     with (
         without_a_quorum(tmp_path) as node,
-        client_of(node, "plain", timeout=60) as one,
-        client_of(node, "plain", timeout=60) as two,
+        client_of(node, timeout=60) as one,
+        client_of(node, timeout=60) as two,
         ThreadPoolExecutor(2) as pool,
     ):
         key = encode_key("key")
@@ -430,13 +427,3 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
             write.result(30)
         with pytest.raises(UnreachableError, match=r"no answer from .*: lost"):
             read.result(30)
-
-
-def test_a_closed_client(tmp_path: Path) -> None:
-    """A closed client raises `ClosedError`. Closing it again does nothing."""
-    with cluster(tmp_path, 1) as nodes:
-        client = client_of(nodes[0], "plain")
-        client.close()
-        client.close()
-        with pytest.raises(ClosedError, match="is closed"):
-            client.request(msg.GetStatusRequest, msg.StatusAnswer)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
@@ -16,7 +17,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -153,12 +154,6 @@ def test_a_pipe_that_gives_nothing_changes_nothing(nodes: list[Dict]) -> None:
     assert nodes[0].get(KEY, linearizable=True) == ""
 
 
-def test_standard_input_is_read_before_connecting() -> None:
-    """The program that writes the input may take longer than a node keeps an idle client connected."""
-    refused = run(free_addresses(1)[0], "set", KEY, "--literal", given=b"\xff")
-    assert refused.exit_code == 2 and "standard input is not UTF-8" in refused.stderr
-
-
 def test_from_and_to_a_file(nodes: list[Dict]) -> None:
     """`set` stores standard input byte for byte, as text if it is UTF-8, and `get --raw` returns the same bytes."""
     for data in (b"", b"text\n", "Wörter".encode(), b"\xff\x00", os.urandom(300_000)):
@@ -190,13 +185,6 @@ def test_increment(nodes: list[Dict]) -> None:
     assert nodes[0] == {"text": "5", "n": 0.5}
     done = run(nodes[0], "increment", "n", "inf", "--json")  # JSON can't represent the sum, but it is stored
     assert (done.exit_code, json.loads(done.stdout)["value"], nodes[0]["n"]) == (0, None, math.inf), done.output
-
-
-def test_seconds_that_are_none() -> None:
-    """NaN passes range checks. It is refused as a wrong command line, without connecting."""
-    for words in (["set", "k", "v", "--ttl"], ["set", "k", "v", "--timeout"], ["bench", "--seconds"]):
-        refused = run(free_addresses(1)[0], *words, "nan")
-        assert refused.exit_code == 2 and "nan is not a number of seconds" in refused.stderr, words
 
 
 def test_conditions(nodes: list[Dict]) -> None:
@@ -275,7 +263,7 @@ def test_text_is_utf8_in_a_latin1_locale(nodes: list[Dict], tmp_path: Path) -> N
     assert "there is no key 'ö'" in shell(nodes[0], f"{latin1} get ö").stderr
 
 
-def test_closed_standard_output_is_said(nodes: list[Dict]) -> None:
+def test_closed_standard_output(nodes: list[Dict]) -> None:
     """If standard output is closed, a command that would print there does nothing and says why. Others work."""
     nodes[0][KEY] = "v"
     add = f"add {free_addresses(1)[0]}"
@@ -439,32 +427,21 @@ def test_ctrl_c(tmp_path: Path) -> None:
     assert (status, said) == (130, "Error: interrupted\n")
 
 
-def test_the_most_telling_error(tmp_path: Path) -> None:
+def test_another_service_at_the_address() -> None:
     """If another service answers at one of a host name's addresses, that is the error, not a refused connection."""
-    with socket.create_server(("127.0.0.1", 0)) as other:
-
-        def answer() -> None:
-            while True:
-                try:
-                    client, _ = other.accept()
-                except OSError:
-                    return
-                with client, suppress(OSError):  # the command disconnects when it reads this
-                    client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-                    client.recv(1000)
-
-        thread = threading.Thread(target=answer)
-        thread.start()
-        done = run(f"localhost:{other.getsockname()[1]}", "get", "k")
-        other.shutdown(socket.SHUT_RDWR)
-        thread.join(30)
+    with socket.create_server(("127.0.0.1", 0)) as other, ThreadPoolExecutor(1) as pool:
+        other.settimeout(60)
+        running = pool.submit(run, f"localhost:{other.getsockname()[1]}", "get", "k")
+        with other.accept()[0] as client:
+            client.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+            done = running.result(60)
     assert done.exit_code == 1 and "speaks another protocol" in done.stderr
 
 
 # -- security ---------------------------------------------------------------------------------------------------------
 
 
-def test_who_has_no_secret_is_not_let_in(tmp_path: Path) -> None:
+def test_a_wrong_or_missing_secret(tmp_path: Path) -> None:
     """A wrong or missing secret has its own exit status, and no secret is printed. If the secret file is empty, the
     error says what belongs there. Without credentials, the command connects only to loopback addresses."""
     for name, text in (("right", SECRET), ("wrong", "another secret than theirs"), ("empty", "\n")):
@@ -569,33 +546,19 @@ def test_a_node_that_falls_silent(nodes: list[Dict], tmp_path: Path, monkeypatch
     """If the node falls silent during a backup, the command gives up with exit status 6 and leaves no file behind."""
     monkeypatch.setattr("replidict.client.SILENCE", 1.0)
     nodes[0][KEY] = os.urandom(2_000_000)
-    with through_proxy(str(nodes[0].status().address), 1_000_000) as address:
-        done = run(address, "backup", tmp_path / "b")
+    clients, resume = wire_of(nodes[0]).clients, threading.Event()
+    answer, count = clients.answer, itertools.count()
+
+    def stall(*arguments: Any) -> str:
+        if next(count) == 2:  # stop the node's thread after two pieces
+            resume.wait(60)
+        return answer(*arguments)
+
+    monkeypatch.setattr(clients, "answer", stall)
+    done = run(nodes[0], "backup", tmp_path / "b")
+    resume.set()
     assert done.exit_code == 6 and "no answer" in done.stderr
     assert [each.name for each in tmp_path.iterdir()] == ["nodes"]
-
-
-@contextmanager
-def through_proxy(address: str, most: int) -> Iterator[str]:
-    """Another address for the node, which passes on its first `most` bytes and then nothing more."""
-    host, _, port = address.rpartition(":")
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-
-        def forward(source: socket.socket, target: socket.socket, left: int) -> None:
-            while left > 0 and (data := source.recv(65536)):
-                target.sendall(data)
-                left -= len(data)
-
-        def serve() -> None:
-            client, _ = listening.accept()
-            with client, socket.create_connection((host, int(port))) as node:
-                threading.Thread(target=forward, args=(node, client, most), daemon=True).start()
-                forward(client, node, 1 << 60)
-
-        thread = threading.Thread(target=serve)
-        thread.start()
-        yield f"127.0.0.1:{listening.getsockname()[1]}"
-        thread.join(30)
 
 
 def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:

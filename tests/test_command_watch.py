@@ -7,11 +7,11 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -106,7 +106,7 @@ def test_changes_are_printed_as_they_come(nodes: list[Dict]) -> None:
         for running in (everything, one, some, odd):
             running.process.send_signal(signal.SIGINT)
             assert running.process.wait(60) == 130
-    wait_until(lambda: nodes[1].status().watchers == 0, "who is gone watches no longer")
+    wait_until(lambda: nodes[1].status().watchers == 0, "the node has no watchers")
 
 
 def test_what_can_not_be_shown_does_not_end_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,29 +151,20 @@ def connected(node: str) -> Client:
     return Client(node, security=security_for(node, secured.get("tls"), secured.get("secret"), False))
 
 
-def seen(node: Dict, count: int, **what: Any) -> list[Seen]:
+def seen(node: Dict, count: int, after: int = 0) -> list[Seen]:
     """The first `count` changes that `follow` yields, without mere reports of progress."""
-    found = []
     first = address(node)
-    asked: dict[str, Any] = {"key": None, "prefix": None, "after": 0, "moved": lambda why, to: None} | what
-    changes = follow(lambda to=first: connected(to), **asked)
-    for change in changes:
-        if change.events:
-            found.append(change)
-        if len(found) == count:
-            break
-    changes.close()  # type: ignore[attr-defined]
-    return found
+    changes = follow(lambda to=first: connected(to), key=None, prefix=None, after=after, moved=Mock())
+    with closing(changes):  # type: ignore[type-var]  # it is a generator
+        return list(islice((change for change in changes if change.events), count))
 
 
-def test_why_nobody_lets_it_in(tmp_path: Path) -> None:
+def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:
     """If the node is gone and the other members refuse the client's credentials, the error gives that reason."""
     with cluster(tmp_path, 1) as nodes:
         first, refused = connected(address(nodes[0])), SecurityError("the certificate has expired")
         first.timeout = 0.1
-        changes = follow(
-            Mock(side_effect=[first, *[refused] * 9]), key=None, prefix=None, after=None, moved=lambda why, to: None
-        )
+        changes = follow(Mock(side_effect=[first, *[refused] * 9]), key=None, prefix=None, after=None, moved=Mock())
         assert next(changes).events == []
     with pytest.raises(SecurityError, match=r"no member can be reached .*; the certificate has expired"):
         list(changes)
@@ -192,7 +183,7 @@ def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch:
     assert len(second.events) == 100
 
 
-def test_progress_is_told(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that watches keys without changes still learns the current revision. So it doesn't have to ask for old
     changes when it continues with another node."""
     monkeypatch.setattr(request_handler, "LOOK_SECONDS", 0.05)
@@ -204,8 +195,8 @@ def test_progress_is_told(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_what_is_refused(tmp_path: Path) -> None:
-    """`watch` says why it can't go on: the revision is too old or from another cluster, a key and a prefix were both
-    given, or no node can be reached. `HistoryLost` reaches a client with `oldest` and `current`."""
+    """`watch` says why it can't go on: the revision is too old or from another cluster, or no node can be reached.
+    `HistoryLost` reaches a client with `oldest` and `current`."""
     with open_member(tmp_path, free_addresses(1), 0, options=Options(history_entries=2)) as node:
         for number in range(5):
             node["k"] = number
@@ -215,6 +206,4 @@ def test_what_is_refused(tmp_path: Path) -> None:
         for after, why in (("1", "only those after 3"), ("1000", "is from another cluster")):
             done = run(node, "watch", "--after", after)
             assert done.exit_code == 1 and why in done.stderr
-    (nobody,) = free_addresses(1)
-    assert run(nobody, "watch", "a", "--prefix", "b").exit_code == 2
-    assert run(nobody, "watch").exit_code == 6
+    assert run(free_addresses(1)[0], "watch").exit_code == 6

@@ -25,7 +25,7 @@ def test_a_page_runs_as_it_stands(name: str, tmp_path: Path) -> None:
     check(ROOT / name, tmp_path)
 
 
-def test_every_command_is_told() -> None:
+def test_every_command_is_documented() -> None:
     """docs/command.md has an example for every subcommand, and explains every exit status."""
     page = (ROOT / "docs" / "command.md").read_text()
     said = " ".join(step.command for step in steps_of(page))
@@ -33,7 +33,7 @@ def test_every_command_is_told() -> None:
     assert re.findall(r"^\| (\d) \|", page, re.MULTILINE) == [str(status) for status in range(9)]
 
 
-def test_all_of_http_is_told() -> None:
+def test_all_of_http_is_documented() -> None:
     """docs/http.md describes every path and parameter, and every type of error with its status and title."""
     page = (ROOT / "docs" / "http.md").read_text()
     for name, (status, title) in PROBLEMS.items():

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Literal, get_args
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -23,9 +24,10 @@ from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.protocol.peer_messages import Entry
+from replidict.storage import offline
 from replidict.storage.directory import FILE_NAME
 from tests.clusters import cluster, wait_until
-from tests.storage_support import FRAME, WAL, Rig, flip, image, put, written
+from tests.storage_support import FRAME, WAL, Rig, flip, image, put, rig, written
 
 FOUNDERS = ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000")
 
@@ -79,8 +81,7 @@ def test_nothing_is_changed(killed: Path, tmp_path: Path, how: str) -> None:
 def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file is read in place. It is copied only if SQLite can't create files beside it. If there is no room for the
     copy, the error says what to do."""
-    full = OSError(errno.ENOSPC, "No space left on device")
-    monkeypatch.setattr("shutil.copyfile", lambda *_: (_ for _ in ()).throw(full))
+    monkeypatch.setattr("shutil.copyfile", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     assert inspect(killed).exit_code == 0
     (killed / f"{FILE_NAME}-shm").symlink_to("nowhere")
     refused = inspect(killed)
@@ -89,7 +90,7 @@ def test_it_needs_no_copy(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None
     assert inspect(killed).exit_code == 0
 
 
-def test_it_tells_what_is_there(killed: Path) -> None:
+def test_it_shows_what_is_there(killed: Path) -> None:
     """Identity, term, vote, members, indices, sizes and entries are those of the node, as JSON and as text."""
     done = json.loads(inspect(killed, "--json", "-n", "2").output)
     assert done.pop("node_id") and done.pop("cluster_id") and done.pop("written") > 0 and len(done.pop("digest")) == 32
@@ -111,14 +112,18 @@ def test_it_tells_what_is_there(killed: Path) -> None:
     assert text.splitlines()[-1].split() == ["3", "3", "unknown", "set", "'k'", "=", "2"]
 
 
-def test_a_changed_membership_is_told(tmp_path: Path) -> None:
+def with_members(disk: Path, *said: cmd.Configuration) -> None:
+    """Append these configurations to the log of this disk. They are not known to be committed."""
+    with rig(disk, founders=[offline.inspect(disk).identity.address]) as one:
+        for configuration in said:
+            one.log.append([Entry(one.log.last_index + 1, one.log.last_term, cmd.encode(configuration))])
+        one.store.commit()
+
+
+def test_a_changed_membership(killed: Path) -> None:
     """The members are those of the last configuration in the log, which is in force even before it is committed."""
-    one = Rig(tmp_path / "n", founders=FOUNDERS)
-    one.store.set_vote(1, None)
-    one.log.append([Entry(1, 1, cmd.encode(cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"])))])
-    one.store.commit()
-    one.close()
-    done = json.loads(inspect(tmp_path / "n", "--json").output)
+    with_members(killed, cmd.Configuration(list(FOUNDERS[:2]), ["10.0.0.9:7000"]))
+    done = json.loads(inspect(killed, "--json").output)
     assert (done["voters"], done["learners"]) == (list(FOUNDERS[:2]), ["10.0.0.9:7000"])
 
 
@@ -129,7 +134,7 @@ def test_more_entries_than_there_are(killed: Path) -> None:
     assert inspect(killed, "-n", "9" * 23).exit_code == 2
 
 
-def test_a_removed_node_is_told(tmp_path: Path) -> None:
+def test_a_removed_node(tmp_path: Path) -> None:
     """The disk of a removed node can be inspected. The exit status is 8, as when the node is started."""
     with cluster(tmp_path, 2) as nodes:
         removed = str(nodes[1].status().address)
@@ -151,7 +156,7 @@ def test_a_node_that_runs_is_refused(tmp_path: Path) -> None:
     assert inspect(tmp_path / "d").exit_code == 0
 
 
-def test_what_is_no_node(tmp_path: Path) -> None:
+def test_a_directory_without_a_node(tmp_path: Path) -> None:
     """A missing directory, or one without a node, is reported, and nothing is created there."""
     (tmp_path / "empty").mkdir()
     for name, message in (("missing", "no such directory"), ("empty", "contains no node")):
@@ -160,7 +165,7 @@ def test_what_is_no_node(tmp_path: Path) -> None:
     assert not (tmp_path / "missing").exists() and not list((tmp_path / "empty").iterdir())
 
 
-def test_a_backup_is_told_as_one(tmp_path: Path) -> None:
+def test_a_backup(tmp_path: Path) -> None:
     """A backup is checked, and the output says what it contains and how to restore it. Other files are refused."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d.update(a=1, b=2)
@@ -174,7 +179,7 @@ def test_a_backup_is_told_as_one(tmp_path: Path) -> None:
     assert inspect(tmp_path / "text").exit_code == 5
 
 
-def test_damage_is_told_beside_what_can_be_read(killed: Path) -> None:
+def test_damage_is_shown_beside_what_can_be_read(killed: Path) -> None:
     """If a node would refuse the file, the exit status is 5, and the output says what is damaged and shows what is
     readable."""
     with closing(sqlite3.connect(killed / FILE_NAME, isolation_level=None)) as db:
@@ -241,12 +246,12 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
         (cmd.Put(encode_key("k" * 99), encode(1)), f"set '{'k' * 36}... = 1"),
     ],
 )
-def test_entries_are_told_in_words(operation: cmd.Operation, words: str) -> None:
+def test_operations_are_described(operation: cmd.Operation, words: str) -> None:
     """An operation is described briefly, whatever its values are."""
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [operation]))) == words
 
 
-def test_other_entries_are_told_in_words() -> None:
+def test_other_entries_are_described() -> None:
     """Entries that are not writes are described, too."""
     told: list[tuple[Any, str]] = [
         (cmd.NoOp(), "a leader begins its term"),

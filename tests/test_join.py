@@ -5,10 +5,9 @@ from __future__ import annotations
 import queue
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +22,9 @@ from replidict import (
     SecurityError,
     StorageError,
 )
-from replidict.client import Client, Joiner
+from replidict.client import Joiner
 from replidict.protocol.client_messages import JoinedAnswer, JoinRequest
 from replidict.protocol.peer_messages import Change, Verdict
-from replidict.security import security_for
 from replidict.storage.directory import Directory
 from replidict.version import LEVEL
 from tests.clusters import (
@@ -40,7 +38,15 @@ from tests.clusters import (
     wait_until,
     wire_of,
 )
+from tests.test_client import client_of
 from tests.wire_support import SECRET, Certificates, given
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    """Closes the nodes that a test has opened."""
+    with ExitStack() as opened:
+        yield opened
 
 
 def address_of(node: Dict) -> str:
@@ -122,23 +128,22 @@ def test_another_spelling_of_a_member(tmp_path: Path) -> None:
         assert [member.address for member in node.members()] == [spelled]
 
 
-def test_who_is_let_in_goes_by_its_own_spelling(tmp_path: Path) -> None:
+def test_joining_with_another_spelling(tmp_path: Path) -> None:
     """A node of release 0.2.0 has to join with the spelling of its address that the cluster knows, and the error says
     which. Newer nodes may use another one."""
-    with cluster(tmp_path, 1) as nodes:
-        member = address_of(nodes[0])
+    port = free_addresses(1)[0].rpartition(":")[2]
+    known, other = f"[0:0::1]:{port}", f"[::1]:{port}"
+    with cluster(tmp_path, 1) as nodes, client_of(nodes[0]) as client:
 
-        def join(address: str, node_id: str, version: str) -> JoinedAnswer:
-            with Client(member, security=security_for(member, None, None, False)) as client:
-                request = partial(
-                    JoinRequest, address=address, node_id=node_id, voter=False, level=LEVEL, version=version
-                )
-                return client.request(lambda id, timeout: request(id, timeout), JoinedAnswer)
+        def join(address: str, version: str) -> JoinedAnswer:
+            return client.request(
+                lambda i, t: JoinRequest(i, t, address, "0" * 32, False, LEVEL, version), JoinedAnswer
+            )
 
-        assert join("[0:0::1]:1", "0" * 32, "0.2.0").learners == ["[0:0::1]:1"]
-        assert join("[::1]:1", "0" * 32, "0.3.0").learners == ["[0:0::1]:1"]
-        with pytest.raises(ReplidictError, match=re.escape("start it as [0:0::1]:1")):
-            join("[::1]:1", "0" * 32, "0.2.0")
+        assert join(known, "0.2.0").learners == [known]
+        assert join(other, "0.3.0").learners == [known]
+        with pytest.raises(ReplidictError, match=re.escape(f"start it as {known}")):
+            join(other, "0.2.0")
 
 
 # -- joining again ----------------------------------------------------------------------------------------------------
@@ -230,7 +235,7 @@ def test_an_interrupted_join(tmp_path: Path) -> None:
             assert new.status().node_id == identity
 
 
-def test_who_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
+def test_a_node_that_could_not_join_founds_no_cluster(tmp_path: Path) -> None:
     """A node that tried to join, and may have been admitted, does not found a cluster when it is started without
     join=."""
     address, nobody = free_addresses(2)
@@ -251,92 +256,88 @@ def test_an_identity_that_was_being_written(tmp_path: Path, left: bytes) -> None
 
 
 @pytest.mark.parametrize("rank", [0, -1])
-def test_a_cluster_is_founded_once(tmp_path: Path, rank: int) -> None:
+def test_a_cluster_is_founded_once(tmp_path: Path, stack: ExitStack, rank: int) -> None:
     """A founder that has lost its disk and is started again with an empty one stops for good, and the error says how to
     return. Nobody can join the cluster that it would have founded."""
     addresses = sorted(free_addresses(4))
     founder, newcomer = addresses.pop(rank), addresses.pop()
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))]
-        for address in addresses:
-            nodes.append(stack.enter_context(joining(tmp_path, address, nodes[0])))
-        settled(nodes)
-        nodes.pop(0).close()
-        nodes[0].set("key", "value", timeout=30)
-        cure = f"remove {founder} from the cluster, by way of .* and join="
-        with ReplicatedDict[Any, Any](tmp_path / "empty", address=founder) as second:
-            wait_until(lambda: second.status().role == "stopped", "it has heard of the others")
-            with pytest.raises(StorageError, match=cure):
-                second["key"] = "another"
-            with pytest.raises(NotCommitted, match="could not join"):
-                joining(tmp_path, newcomer, second, timeout=1)
-        nodes[0].remove_peer(founder, timeout=30)
-        with pytest.raises(StorageError, match=f"must not be opened again.*{cure}"):
-            ReplicatedDict[Any, Any](tmp_path / "empty", address=founder)
-        nodes.append(stack.enter_context(joining(tmp_path, founder, nodes[1])))
-        settled(nodes)
-        assert nodes[-1]["key"] == "value"
+    nodes = [stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))]
+    for address in addresses:
+        nodes.append(stack.enter_context(joining(tmp_path, address, nodes[0])))
+    settled(nodes)
+    nodes.pop(0).close()
+    nodes[0].set("key", "value", timeout=30)
+    cure = f"remove {founder} from the cluster, by way of .* and join="
+    with ReplicatedDict[Any, Any](tmp_path / "empty", address=founder) as second:
+        wait_until(lambda: second.status().role == "stopped", "it has heard of the others")
+        with pytest.raises(StorageError, match=cure):
+            second["key"] = "another"
+        with pytest.raises(NotCommitted, match="could not join"):
+            joining(tmp_path, newcomer, second, timeout=1)
+    nodes[0].remove_peer(founder, timeout=30)
+    with pytest.raises(StorageError, match=f"must not be opened again.*{cure}"):
+        ReplicatedDict[Any, Any](tmp_path / "empty", address=founder)
+    nodes.append(stack.enter_context(joining(tmp_path, founder, nodes[1])))
+    settled(nodes)
+    assert nodes[-1]["key"] == "value"
 
 
-def test_two_founders_without_disks_found_nothing(tmp_path: Path) -> None:
+def test_two_founders_without_disks_found_nothing(tmp_path: Path, stack: ExitStack) -> None:
     """Two of three founders have lost their disks and are started again with empty ones. Once they have met the third,
     they don't use their majority to found an empty cluster."""
     addresses = free_addresses(3)
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(open_member(tmp_path / "first", addresses, number)) for number in range(3)]
-        nodes[0].set("key", "value", timeout=30)
-        settled(nodes)
-        for node in nodes[1:]:
-            node.close()
-        blank: list[ReplicatedDict[Any, Any]] = []
-        for number in (1, 2):
-            blank.append(stack.enter_context(open_member(tmp_path / "empty", addresses, number)))
-            wait_until(lambda: host_of(blank[-1]).node.engine.elections.abstains, "it has met the third")
-        wait_until(lambda: all(len(node.status().connected) == 1 for node in blank), "the two have met")
-        assert not blank[0].wait_ready(3)
-        assert [node.status().leader for node in blank] == [None, None]
-        assert nodes[0]["key"] == "value"
+    nodes = [stack.enter_context(open_member(tmp_path / "first", addresses, number)) for number in range(3)]
+    nodes[0].set("key", "value", timeout=30)
+    settled(nodes)
+    for node in nodes[1:]:
+        node.close()
+    blank: list[ReplicatedDict[Any, Any]] = []
+    for number in (1, 2):
+        blank.append(stack.enter_context(open_member(tmp_path / "empty", addresses, number)))
+        wait_until(lambda: host_of(blank[-1]).node.engine.elections.abstains, "it has met the third")
+    wait_until(lambda: all(len(node.status().connected) == 1 for node in blank), "the two have met")
+    assert not blank[0].wait_ready(3)
+    assert [node.status().leader for node in blank] == [None, None]
+    assert nodes[0]["key"] == "value"
 
 
-def test_who_was_away_stops_nobody(tmp_path: Path) -> None:
+def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -> None:
     """A founder that lost its disk, joined again and is now the only member is not stopped by a removed member that
     returns and knows only the founder's previous identity."""
     founder, other, away = sorted(free_addresses(3))
-    with ExitStack() as stack:
-        first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
-        nodes = [first, *(stack.enter_context(joining(tmp_path, each, first)) for each in (other, away))]
-        settled(nodes)
-        nodes[2].close()
-        nodes[0].remove_peer(away, timeout=30)
-        nodes[1].remove_peer(founder, timeout=30)
-        nodes[0].close()
-        anew = stack.enter_context(joining(tmp_path, founder, nodes[1]))
-        settled([nodes[1], anew])
-        anew.remove_peer(other, timeout=30)
-        wait_until(lambda: voters(anew) == [founder], "it is alone")
-        denied: list[str] = []
-        engine = host_of(anew).node.engine
-        hear = engine.on_identity_conflict
-        engine.on_identity_conflict = denied.append  # type: ignore[method-assign, assignment]
-        with joining(tmp_path, away, anew):
-            wait_until(lambda: away in denied, "it has been told so")
-        hear(away)
-        anew.set("key", "goes on", timeout=30)
+    first = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "first", address=founder, timeout=30))
+    nodes = [first, *(stack.enter_context(joining(tmp_path, each, first)) for each in (other, away))]
+    settled(nodes)
+    nodes[2].close()
+    nodes[0].remove_peer(away, timeout=30)
+    nodes[1].remove_peer(founder, timeout=30)
+    nodes[0].close()
+    anew = stack.enter_context(joining(tmp_path, founder, nodes[1]))
+    settled([nodes[1], anew])
+    anew.remove_peer(other, timeout=30)
+    wait_until(lambda: voters(anew) == [founder], "it is alone")
+    denied: list[str] = []
+    engine = host_of(anew).node.engine
+    hear = engine.on_identity_conflict
+    engine.on_identity_conflict = denied.append  # type: ignore[method-assign, assignment]
+    with joining(tmp_path, away, anew):
+        wait_until(lambda: away in denied, "the conflict is reported")
+    hear(away)
+    anew.set("key", "goes on", timeout=30)
 
 
-def test_a_founder_does_not_join(tmp_path: Path) -> None:
+def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
     """A new node can't join with the address of a founder that has not been started yet, or with the leader's."""
     addresses = free_addresses(3)
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in (0, 1)]
-        leader = leader_of(nodes)
-        for address in (addresses[2], address_of(leader)):
-            with pytest.raises(ReplidictError, match="is a founding member"):
-                host_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
-        with pytest.raises(ReplidictError, match="with peers=, or remove it from the cluster first"):
-            joining(tmp_path, addresses[2], nodes[0])
-        nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))
-        settled(nodes)
+    nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in (0, 1)]
+    leader = leader_of(nodes)
+    for address in (addresses[2], address_of(leader)):
+        with pytest.raises(ReplidictError, match="is a founding member"):
+            host_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
+    with pytest.raises(ReplidictError, match="with peers=, or remove it from the cluster first"):
+        joining(tmp_path, addresses[2], nodes[0])
+    nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))
+    settled(nodes)
 
 
 # -- nodes that can't join --------------------------------------------------------------------------------------------
@@ -380,23 +381,23 @@ def test_an_address_that_can_not_be_had(tmp_path: Path) -> None:
         assert len(nodes[0].members()) == 1
 
 
-def test_no_quorum_to_let_it_in(tmp_path: Path) -> None:
-    """Without a leader, joining fails within its timeout. Once there is a leader, it succeeds with the same
-    directory."""
+def test_without_a_leader(tmp_path: Path, stack: ExitStack) -> None:
+    """Without a leader, a node still lists the members, but not their progress, and joining fails within its timeout.
+    Once there is a leader, it succeeds with the same directory."""
     addresses = free_addresses(4)
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in range(3)]
-        leader_of(nodes)
-        for node in nodes[1:]:
-            node.close()
-        wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
-        with pytest.raises(NotCommitted, match="no leader could be reached"):
-            joining(tmp_path, addresses[3], nodes[0], timeout=1)
-        with ThreadPoolExecutor(1) as thread:
-            coming = thread.submit(joining, tmp_path, addresses[3], nodes[0], timeout=60)
-            nodes[1:] = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in (1, 2)]
-            nodes.append(stack.enter_context(coming.result()))
-        settled(nodes)
+    nodes = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in range(3)]
+    leader_of(nodes)
+    for node in nodes[1:]:
+        node.close()
+    wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
+    assert [(member.match_index, member.is_leader) for member in nodes[0].members()] == [(None, False)] * 3
+    with pytest.raises(NotCommitted, match="no leader could be reached"):
+        joining(tmp_path, addresses[3], nodes[0], timeout=1)
+    with ThreadPoolExecutor(1) as thread:
+        coming = thread.submit(joining, tmp_path, addresses[3], nodes[0], timeout=60)
+        nodes[1:] = [stack.enter_context(open_member(tmp_path, addresses[:3], number)) for number in (1, 2)]
+        nodes.append(stack.enter_context(coming.result()))
+    settled(nodes)
 
 
 # -- leaving ----------------------------------------------------------------------------------------------------------
@@ -447,7 +448,7 @@ def lose_what_is_done(node: Dict) -> None:
 
 
 @pytest.mark.parametrize(("leads", "answered"), [(True, False), (False, True)])
-def test_who_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> None:
+def test_a_node_removes_itself(tmp_path: Path, leads: bool, answered: bool) -> None:
     """A node can remove itself, even if it is the leader. The call returns, whether the node first learns that it was
     removed or that the change is done. Then the node stops."""
     with cluster(tmp_path) as nodes:
@@ -482,35 +483,23 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
 
 
 @pytest.mark.parametrize("which", [0, -1])
-def test_removed_while_it_was_down(tmp_path: Path, which: int) -> None:
+def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int) -> None:
     """A node that was removed while it was down learns of it when it is started. It stops without causing an
     election."""
     addresses = sorted(free_addresses(3))
-    with ExitStack() as stack:
-        nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in range(3)]
-        nodes[0].set("key", "value", timeout=30)
-        down = nodes.pop(which)
-        number = addresses.index(address_of(down))
-        down.close()
-        nodes[0].remove_peer(addresses[number], timeout=30)
-        settled(nodes)
-        before = leader_of(nodes).status().term
-        gone(open_member(tmp_path, addresses, number))
-        assert leader_of(nodes).status().term == before
+    nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in range(3)]
+    nodes[0].set("key", "value", timeout=30)
+    down = nodes.pop(which)
+    number = addresses.index(address_of(down))
+    down.close()
+    nodes[0].remove_peer(addresses[number], timeout=30)
+    settled(nodes)
+    before = leader_of(nodes).status().term
+    gone(open_member(tmp_path, addresses, number))
+    assert leader_of(nodes).status().term == before
 
 
 # -- members and leader -----------------------------------------------------------------------------------------------
-
-
-def test_members_without_a_leader(tmp_path: Path) -> None:
-    """A node without a leader still lists the members, but not how much of the log they have."""
-    with cluster(tmp_path) as nodes:
-        nodes[1].close()
-        nodes[2].close()
-        wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
-        members = nodes[0].members()
-        assert len(members) == 3
-        assert all(member.match_index is None and not member.is_leader for member in members)
 
 
 def test_hand_over(tmp_path: Path) -> None:

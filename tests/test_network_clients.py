@@ -119,7 +119,7 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
             net.round()
         if what == "too large":
             net.run(lambda: len(asked) == REQUESTS_MAX)
-            answer(hosts[0], *(asked[0][0], msg.DoneAnswer(asked.pop(0)[1].id)))
+            answer(hosts[0], asked[0][0], msg.DoneAnswer(asked.pop(0)[1].id))
         if what != "no handler":
             client.request({"twice": 3, "zero": 0}.get(what, REQUESTS_MAX + 1), prefix="x" * 101)
         net.run(lambda: client.read() and client.gone)
@@ -224,7 +224,7 @@ def push(net: Net, host: Host, client: RawClient, data: bytes) -> None:
         assert kept(host) <= host.wire.clients.room
 
 
-def test_halves_of_asks_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_requests_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     """Incomplete requests of all clients together use a limited amount of memory. If another client sends a large
     request, the one that has been silent longest gets an error and is disconnected. Small requests are still answered,
     and members are not affected."""
@@ -245,11 +245,11 @@ def test_halves_of_asks_have_a_bound(net: Net, monkeypatch: pytest.MonkeyPatch) 
         push(net, hosts[0], whole, LARGE_REQUEST)
         net.run(lambda: isinstance(asked[-1][1], msg.SetRequest))
         assert kept(hosts[0]) <= len(begun), "nothing is kept of a request that was heard"
-        assert len(hosts[0].wire.clients) == 3, "who has said little may take its time"
+        assert len(hosts[0].wire.clients) == 3, "a client that has sent little stays connected"
         serves(net, hosts)
 
 
-def test_two_asks_half_way_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_large_requests_at_once(net: Net, monkeypatch: pytest.MonkeyPatch) -> None:
     """If two large requests arrive at the same time, and there is only room for one, that one is served."""
     monkeypatch.setattr(admission, "BYTES_MAX", LITTLE)
     hosts, asked = with_a_handler(net)
@@ -311,7 +311,7 @@ def test_answers_that_nobody_takes_have_a_bound(net: Net, monkeypatch: pytest.Mo
         serves(net, hosts)
 
 
-def test_an_ask_is_given_back_in_time(net: Net) -> None:
+def test_a_request_that_is_over(net: Net) -> None:
     """`on_over` is called for a request when its timeout has expired, or when its client has disconnected."""
     hosts, asked = with_a_handler(net)
     over: list[int] = []

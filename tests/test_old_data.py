@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sqlite3
 import tarfile
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -23,14 +22,11 @@ DATA = Path(__file__).parent / "data" / "0.1.0"
 EXPECTED: dict[str, Any] = json.loads((DATA / "expected.json").read_text())
 
 
-@pytest.fixture
-def made_by_0_1_0(tmp_path: Path) -> Callable[[str], Path]:
-    def unpack(name: str) -> Path:
-        with tarfile.open(DATA / f"{name}.tar.gz") as tar:
-            tar.extractall(tmp_path, filter="data")
-        return tmp_path / name
-
-    return unpack
+def unpacked(name: str, into: Path) -> Path:
+    """Unpack something that release 0.1.0 wrote."""
+    with tarfile.open(DATA / f"{name}.tar.gz") as tar:
+        tar.extractall(into, filter="data")
+    return into / name
 
 
 def held(d: Any) -> list[list[Any]]:
@@ -52,10 +48,10 @@ def held_by_a_node(path: Path, **arguments: Any) -> list[list[Any]]:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
-def test_a_directory(made_by_0_1_0: Callable[[str], Path], name: str) -> None:
+def test_a_directory(tmp_path: Path, name: str) -> None:
     """A directory opens with the same keys, values, order and revisions, whether its node was closed or killed. It can
     be inspected before and after."""
-    path = made_by_0_1_0(name)
+    path = unpacked(name, tmp_path)
     found = inspect(path)
     assert (found.damage, found.feature_level) == (None, 1)
     assert held_by_a_node(path) == EXPECTED[name]
@@ -64,30 +60,30 @@ def test_a_directory(made_by_0_1_0: Callable[[str], Path], name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["backup", "snapshot"])
-def test_a_backup(made_by_0_1_0: Callable[[str], Path], tmp_path: Path, name: str) -> None:
+def test_a_backup(tmp_path: Path, name: str) -> None:
     """A backup and an automatic snapshot can be restored, and have the same content."""
     if name == "backup":
-        (backup,) = made_by_0_1_0("backup").iterdir()
+        (backup,) = unpacked("backup", tmp_path).iterdir()
     else:
-        (backup,) = (made_by_0_1_0("closed") / "snapshots").iterdir()
+        (backup,) = (unpacked("closed", tmp_path) / "snapshots").iterdir()
     ReplicatedDict.restore(backup, tmp_path / "restored")
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
         assert schema.has_kept(schema.format_of(db)), "tokens of locks go on above all that were granted"
     assert held_by_a_node(tmp_path / "restored") == EXPECTED[name]
 
 
-def test_the_disk_of_a_member(made_by_0_1_0: Callable[[str], Path]) -> None:
+def test_the_disk_of_a_member(tmp_path: Path) -> None:
     """A cluster can be recovered from the disk of one of three members, and has the same content."""
-    path = made_by_0_1_0("member")
+    path = unpacked("member", tmp_path)
     (address,) = free_addresses(1)
     with survivors(path, []) as found:
         found.recover(address)
     assert held_by_a_node(path, address=address) == EXPECTED["member"]
 
 
-def test_a_directory_shrinks(made_by_0_1_0: Callable[[str], Path]) -> None:
+def test_a_directory_shrinks(tmp_path: Path) -> None:
     """The file of an earlier release also shrinks when keys are deleted, once this release has opened it."""
-    path = made_by_0_1_0("killed")
+    path = unpacked("killed", tmp_path)
     with ReplicatedDict[Any, Any](path) as d:
         before = held(d)
         d.update({f"large {number}": "x" * 100_000 for number in range(100)})
@@ -98,12 +94,10 @@ def test_a_directory_shrinks(made_by_0_1_0: Callable[[str], Path]) -> None:
         assert held(d) == before
 
 
-def test_a_copy_that_was_interrupted_is_removed(
-    made_by_0_1_0: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_copy_that_was_interrupted_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a process was killed while it copied the file of an earlier release, the next one removes the copy, even if
     there is no room for another."""
-    path = made_by_0_1_0("killed")
+    path = unpacked("killed", tmp_path)
     copy = path / f"{FILE_NAME}.new"
     copy.write_bytes(bytes(100))
     monkeypatch.setattr(directory, "reserve_of", lambda folder: (0, 0))

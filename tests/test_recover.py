@@ -19,13 +19,12 @@ from typing_extensions import override
 from replidict import HistoryLost, RemovedError, ReplicatedDict, Versioned
 from replidict.command.main import main
 from replidict.machine import commands as cmd
-from replidict.protocol.peer_messages import Entry
 from replidict.storage import offline, schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, SUPERSEDED
 from tests.clusters import cluster, free_addresses
 from tests.storage_support import WAL, Failing, Rig, image, put, written
-from tests.test_inspect import on_disk, torn_in_the_middle
+from tests.test_inspect import inspect, on_disk, torn_in_the_middle, with_members
 
 
 def recover(*arguments: Path | str, answer: str | None = None) -> Result:
@@ -41,20 +40,21 @@ def identity(path: Path) -> schema.Identity:
     return offline.inspect(path).identity
 
 
-def three_disks(root: Path, addresses: list[str]) -> list[Path]:
-    """Return the disks of three killed nodes: the first has the longest log, the second has a later last term, and the
+@pytest.fixture
+def disks(tmp_path: Path, addresses: list[str]) -> list[Path]:
+    """The disks of three killed nodes: the first has the longest log, the second has a later last term, and the
     third is behind both."""
     for number, address in enumerate(addresses):
         founders = [address, *(other for other in addresses if other != address)]
-        one = Rig(root / f"n{number}", founders=founders)
+        one = Rig(tmp_path / f"n{number}", founders=founders)
         one.perform(put("k", 0))
         if number != 2:
             one.perform(put("k", 1), put("only here", number), term=1 + number)
         if number == 0:
             one.put_many("many", 20)
-        image(root / f"n{number}", root / f"disk{number}")
+        image(tmp_path / f"n{number}", tmp_path / f"disk{number}")
         one.close()
-    return [root / f"disk{number}" for number in range(3)]
+    return [tmp_path / f"disk{number}" for number in range(3)]
 
 
 INTACT = "none is lost, unless one of them is an older copy"
@@ -65,27 +65,27 @@ def addresses() -> list[str]:
     return free_addresses(3)
 
 
-@pytest.fixture
-def disks(tmp_path: Path, addresses: list[str]) -> list[Path]:
-    """The disks of three killed nodes; see `three_disks`."""
-    return three_disks(tmp_path, addresses)
-
-
 # -- the recovered cluster --------------------------------------------------------------------------------------------
 
 
 def test_no_revision_is_given_again(tmp_path: Path) -> None:
     """The revisions of a recovered dict continue far above the old ones, because the lost disks may have had later
-    ones. They jump only once, and a node that joins has the same revisions."""
+    ones. They jump only once, and a node that joins has the same revisions. A watcher that continues after a revision
+    that only the lost disks had learns that changes are missing, or gets the state."""
     with cluster(tmp_path) as nodes:
         nodes[0].update(a=1, b="large" * 10_000)
         nodes[0]["a"] = 2
-        address = str(nodes[0].status().address)
+        address, lost = str(nodes[0].status().address), nodes[0].revision + 5
     assert recover(tmp_path / "n0", "--yes").exit_code == 0
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
         known = {key: founder.versioned(key) for key in founder}
         began = founder.revision
         assert began >= int(time.time() - 600) << 20 > max(each.revision for each in known.values() if each)
+        with pytest.raises(HistoryLost):
+            founder.watch(after=lost)
+        with founder.watch(after=lost, resync=True) as watch:
+            state = watch.next(10)
+            assert state is not None and state.kind == "snapshot"
     with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
         assert founder.revision == began
         assert founder.set("new", 1) == began + 1
@@ -93,21 +93,6 @@ def test_no_revision_is_given_again(tmp_path: Path) -> None:
             joined.barrier(timeout=30)
             assert {key: joined.versioned(key) for key in joined} == {**known, "new": Versioned(1, began + 1)}
             assert joined.revision == began + 1
-
-
-def test_a_watch_notices_what_was_lost(tmp_path: Path) -> None:
-    """A watcher may have seen revisions that only the lost disks had. If it continues after one of them, it learns that
-    changes are missing, or gets the state."""
-    with cluster(tmp_path) as nodes:
-        nodes[0]["a"] = 1
-        address, seen = str(nodes[0].status().address), nodes[0].revision + 5
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
-    with ReplicatedDict[str, Any](tmp_path / "n0", address=address) as founder:
-        with pytest.raises(HistoryLost):
-            founder.watch(after=seen)
-        with founder.watch(after=seen, resync=True) as watch:
-            state = watch.next(10)
-            assert state is not None and state.kind == "snapshot"
 
 
 def test_disks_that_are_named_are_never_opened_again(disks: list[Path], addresses: list[str]) -> None:
@@ -119,13 +104,13 @@ def test_disks_that_are_named_are_never_opened_again(disks: list[Path], addresse
         for _ in range(2):
             with pytest.raises(RemovedError, match=rf"disk{number} must not be opened.*continues as {new.cluster_id}"):
                 ReplicatedDict[str, Any](disks[number], address=addresses[number])
-        shown = CliRunner().invoke(main, ["inspect", str(disks[number])])
+        shown = inspect(disks[number])
         assert shown.exit_code == 8 and "continues as" in shown.output and "integrity     ok" in shown.output
     with ReplicatedDict[str, Any](disks[1], address=addresses[1], peers=addresses) as founder:
         assert founder.snapshot() == {"k": 1, "only here": 1}
 
 
-def test_it_listens_where_it_was_told(disks: list[Path], addresses: list[str]) -> None:
+def test_a_new_address(disks: list[Path], addresses: list[str]) -> None:
     """With `--address`, the recovered disk belongs to the node at that address."""
     (elsewhere,) = free_addresses(1)
     assert recover(disks[1], "--address", elsewhere, "--yes").exit_code == 0
@@ -157,7 +142,7 @@ def test_a_dict_without_a_network_becomes_a_cluster(tmp_path: Path, addresses: l
 # -- what it shows and asks -------------------------------------------------------------------------------------------
 
 
-def test_it_tells_and_asks(disks: list[Path], addresses: list[str]) -> None:
+def test_it_shows_the_disks_and_asks(disks: list[Path], addresses: list[str]) -> None:
     """`recover` shows the last term and index, the age and the voters of each disk, which disk is the furthest, what
     may be lost, and how many more entries it would commit. Without a yes, it changes nothing."""
     before = [but_for_the_lock(disk) for disk in disks]
@@ -187,16 +172,7 @@ def test_it_says_what_may_be_lost(disks: list[Path], named: list[int], says: str
     assert ("Never start the missing nodes again" in done.output) == (len(named) < 3)
 
 
-def with_members(disk: Path, addresses: list[str], *said: cmd.Configuration) -> None:
-    """Append these configurations to the log of this disk. They are not known to be committed."""
-    one = Rig(disk, founders=addresses)
-    for configuration in said:
-        one.log.append([Entry(one.log.last_index + 1, one.log.last_term, cmd.encode(configuration))])
-    one.store.commit()
-    one.close()
-
-
-def told(*disks: Path) -> str:
+def verdict(*disks: Path) -> str:
     """Return what `recover` says about lost writes."""
     said = " ".join(recover(*disks, answer="n\n").output.split())
     assert "Continue with" in said
@@ -209,9 +185,9 @@ def told(*disks: Path) -> str:
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
     """With the disks of half of the voters, no write is lost, unless the members have changed since: the others may
     have removed a node that was stopped, and gone on without it."""
-    with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses[:2], []))
-    assert told(disks[1], disks[2]) == told(disks[1]).replace("LOST", "or the members changed after")
-    assert told(disks[1], disks[0]) == INTACT
+    with_members(disks[1], cmd.Configuration(addresses[:2], []))
+    assert verdict(disks[1], disks[2]) == verdict(disks[1]).replace("LOST", "or the members changed after")
+    assert verdict(disks[1], disks[0]) == INTACT
     done = recover(disks[1], disks[2], answer="n\n")
     assert "changed after log entry 4," in done.output and f"1 of 2 voters, {addresses[0]}" in done.output
 
@@ -220,27 +196,24 @@ def test_a_change_may_have_been_taken_back(disks: list[Path], addresses: list[st
     """If the last configuration may be uncommitted, every majority of the one before it must include a named disk,
     too."""
     more = free_addresses(2)
-    with_members(
-        disks[1], [addresses[1], *addresses[::2]],
-        cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []),
-    )  # fmt: skip
-    assert told(disks[1], disks[2]) == "LOST"
-    assert told(disks[1], disks[2], disks[0]) == INTACT
+    with_members(disks[1], cmd.Configuration([*addresses, *more], []), cmd.Configuration(addresses, []))
+    assert verdict(disks[1], disks[2]) == "LOST"
+    assert verdict(disks[1], disks[2], disks[0]) == INTACT
 
 
-def test_who_came_after_it_counts(disks: list[Path], addresses: list[str]) -> None:
+def test_a_disk_whose_address_was_taken_over(disks: list[Path], addresses: list[str]) -> None:
     """The disk of a node that was removed does not count if another node has taken its address."""
-    assert told(disks[1], disks[2]) == INTACT
+    assert verdict(disks[1], disks[2]) == INTACT
     others = {addresses[2]: "0" * 32, addresses[1]: identity(disks[1]).node_id}
-    with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses, [], others))
-    assert told(disks[1], disks[2]) == "LOST"
+    with_members(disks[1], cmd.Configuration(addresses, [], others))
+    assert verdict(disks[1], disks[2]) == "LOST"
     assert addresses[2] in recover(disks[1], disks[2], answer="n\n").output.partition("Missing here")[2]
 
 
 def test_a_copy_without_its_mark(disks: list[Path]) -> None:
     """A database without its high-water mark may be an older copy: `recover` says so, and that writes may be lost."""
     (disks[2] / "mark").unlink()
-    assert told(disks[1], disks[2]) == "LOST"
+    assert verdict(disks[1], disks[2]) == "LOST"
     assert f"{disks[2]} has no mark" in recover(disks[1], disks[2], answer="n\n").output
 
 
@@ -278,13 +251,13 @@ def test_ctrl_c_at_the_question(disks: list[Path]) -> None:
     assert identity(disks[1]) == before
 
 
-def test_who_is_no_voter(disks: list[Path], addresses: list[str]) -> None:
+def test_a_disk_of_a_learner(disks: list[Path], addresses: list[str]) -> None:
     """The disk of a learner, or of a node that was removed, is accepted, but `recover` says that it was not a voter."""
-    with_members(disks[1], [addresses[1], *addresses[::2]], cmd.Configuration(addresses[::2], [addresses[1]]))
+    with_members(disks[1], cmd.Configuration(addresses[::2], [addresses[1]]))
     assert f"{disks[1]}: as far as this node knew, it was not a voter" in recover(disks[1], answer="n\n").output
 
 
-def test_nothing_to_go_on_with(tmp_path: Path, addresses: list[str]) -> None:
+def test_a_disk_without_log_entries(tmp_path: Path, addresses: list[str]) -> None:
     """A disk without any log entry, such as a copy of a new node's database without the write-ahead log, is refused."""
     Rig(tmp_path / "n", founders=addresses).close()
     done = recover(tmp_path / "n", "--yes")
@@ -301,11 +274,11 @@ def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], 
     assert recover(disks[1], *(disks[number] for number in others), "--yes").exit_code == 0
     with ReplicatedDict[str, Any](disks[1], address=addresses[1]) as founder:
         founder["k"] = 2
-    shown = CliRunner().invoke(main, ["inspect", str(disks[1])])
+    shown = inspect(disks[1])
     assert shown.exit_code == 0 and re.search(rf"recovered .* from the cluster {old}: .*{may}", shown.output)
     again = recover(disks[1], "--yes")
     assert re.search(rf"{disks[1]} was itself recovered on .* from the cluster {old}: .*{may}", again.output)
-    said = json.loads(CliRunner().invoke(main, ["inspect", str(disks[1]), "--json"]).output)["recovered"]
+    said = json.loads(inspect(disks[1], "--json").output)["recovered"]
     assert said["cluster_id"] != old and said["certain"] == bool(others)
 
 
@@ -384,46 +357,34 @@ def test_a_recovered_disk_is_of_another_cluster(disks: list[Path]) -> None:
 # -- crashes ----------------------------------------------------------------------------------------------------------
 
 
-class Photographed:
-    """A connection that copies the disks before and after each statement, as a crash at that point would leave them."""
-
-    def __init__(self, connection: sqlite3.Connection, disks: list[Path], root: Path) -> None:
-        self._connection, self._disks, self._root = connection, disks, root
-        self.taken: list[list[Path]] = []
-
-    def _take(self) -> None:
-        root = self._root / f"image{len(self.taken)}"
-        self.taken.append([Path(shutil.copytree(disk, root / disk.name)) for disk in self._disks])
-
-    def execute(self, *arguments: Any) -> sqlite3.Cursor:
-        self._take()
-        done = self._connection.execute(*arguments)
-        self._take()
-        return done
-
-    def close(self) -> None:
-        self._connection.close()
-        self._take()
-
-
 def test_a_crash_leaves_the_old_node_or_the_new_one(
     disks: list[Path], addresses: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a crash at any point, the disk is intact, and belongs to the old cluster or to the new one. The other disks
     are superseded before that, and the command can be repeated."""
     old = identity(disks[1])
-    photographed: list[Photographed] = []
+    taken: list[list[Path]] = []
 
-    def connecting(*arguments: Any) -> Any:
-        photographed.append(Photographed(connect(*arguments), disks, tmp_path))
-        return photographed[-1]
+    def photograph() -> None:
+        """Copy the disks, as a crash at this point would leave them."""
+        root = tmp_path / f"image{len(taken)}"
+        taken.append([Path(shutil.copytree(disk, root / disk.name)) for disk in disks])
 
-    monkeypatch.setattr(offline, "connect", connecting)
+    class Photographed(Failing):
+        @override
+        def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
+            photograph()
+            done = super().execute(sql, *args)
+            photograph()
+            return done
+
+    monkeypatch.setattr(offline, "connect", lambda *arguments: Photographed(connect(*arguments)))
     with offline.survivors(disks[1], [disks[0], disks[2]]) as found:
         new = found.recover()
+        photograph()
     monkeypatch.undo()
     seen = []
-    for images in photographed[0].taken:
+    for images in taken:
         who = identity(images[1])
         seen.append(who)
         assert (images[0] / "superseded").exists() and (images[2] / "superseded").exists()

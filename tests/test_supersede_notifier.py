@@ -37,14 +37,27 @@ class Old:
         how = {"address": self.addresses[number], "timeout": 30.0, **self._arguments, **more}
         return self._stack.enter_context(ReplicatedDict(self.root / (directory or f"n{number}"), **how))
 
-    def has_stopped(self, node: Dict) -> bool:
-        return node.status().role == "removed"
+    def recover(self, *options: str) -> None:
+        """Found a new cluster from the disk of the first node."""
+        assert recover(self.root / "n0", "--yes", *options).exit_code == 0
+
+
+def wait_until_stopped(*nodes: Dict) -> None:
+    wait_until(lambda: all(node.status().role == "removed" for node in nodes), "the old members have stopped")
 
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as opened:
         yield opened
+
+
+@pytest.fixture
+def old(tmp_path: Path, stack: ExitStack) -> Old:
+    """An old cluster whose first node was recovered."""
+    closed = Old(tmp_path, stack)
+    closed.recover()
+    return closed
 
 
 @pytest.fixture
@@ -60,19 +73,17 @@ def said(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_majority_that_comes_back_is_told_and_stops(
-    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture) -> None:
     """If a majority of the old members is started while the founder runs, it never elects a leader. Its nodes stop with
     an error that says why, and can't be opened again. With empty directories, they can join at the same addresses."""
     old = Old(tmp_path, stack, **given("secret", Certificates(tmp_path)))
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
+    old.recover()
     founder = old.open(0)
     assert founder.wait_ready(30)
     assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in host_of(founder)._helpers) == 2
     caplog.set_level(logging.INFO)
     back = [old.open(1), old.open(2)]
-    wait_until(lambda: all(map(old.has_stopped, back)), "both have stopped")
+    wait_until_stopped(*back)
     new = founder.status().cluster_id
     assert said(caplog, logging.INFO, "leader of term") == []
     for number, node in enumerate(back, 1):
@@ -97,20 +108,17 @@ def test_a_majority_that_comes_back_is_told_and_stops(
     assert len(founder.members()) == 3
     clients = wire_of(joined).clients
     called = clients._last
-    looked = time.monotonic() + 1
-    wait_until(lambda: time.monotonic() > looked, "it would have been called five times if it were still looked for")
+    time.sleep(1)  # a founder that still looked for the old member would call five times
     assert clients._last == called
     assert "before the quorum was lost" not in caplog.text
 
 
 def test_an_old_cluster_that_lives_goes_on(
-    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the recovery was a mistake, because a majority still has a leader, this majority goes on. All three nodes log
     it, and don't repeat it."""
     monkeypatch.setattr(supersede_notifier, "TELL_EVERY", 0.01)
-    old = Old(tmp_path, stack)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
     living = [old.open(1), old.open(2)]
     leader_of(living)
     living[0]["k"] = "old"
@@ -121,11 +129,8 @@ def test_an_old_cluster_that_lives_goes_on(
     def complaints(by: str) -> list[str]:
         return [line for line in said(caplog, logging.ERROR, "the old cluster lives") if line.startswith(f"{by}: ")]
 
-    wait_until(
-        lambda: all(complaints(address) for address in others) and len(complaints(first)) == 2, "all three say so"
-    )
-    told = time.monotonic() + 1
-    wait_until(lambda: time.monotonic() > told, "they were told some fifty times more")
+    wait_until(lambda: all(map(complaints, others)) and len(complaints(first)) == 2, "all three have logged it")
+    time.sleep(1)  # the founder repeats its request some fifty times
     living[1]["k"] = "still old"
     assert living[0].get("k", linearizable=True) == "still old" and founder.get("k", linearizable=True) == "new"
     assert [len(complaints(address)) for address in old.addresses] == [2, 1, 1]
@@ -133,12 +138,10 @@ def test_an_old_cluster_that_lives_goes_on(
         assert len(said(caplog, logging.ERROR, f"at {address} before", "does not stop")) == 1
 
 
-def test_an_old_member_gone_mad(
-    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_an_old_member_with_long_answers(
+    old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever an old member answers, the founder logs only a few short lines about it."""
-    old = Old(tmp_path, stack)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
     mad, asked = old.open(1), []
 
     def answer(said: SupersedeRequest) -> None:
@@ -156,39 +159,35 @@ def test_an_old_member_gone_mad(
 
 @pytest.mark.usefixtures("impatient")
 def test_another_cluster_at_an_old_address_is_left_alone(
-    tmp_path: Path, stack: ExitStack, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, stack: ExitStack, old: Old, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If a node of another cluster has taken an old member's address, the founder leaves it alone, and logs that once.
     If the old member comes back to this address later, it is told to stop."""
     monkeypatch.setattr(supersede_notifier, "LOOK_AGAIN_AFTER", (0.1, 0.1))
-    old = Old(tmp_path, stack)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
     caplog.set_level(logging.INFO)
     other = stack.enter_context(ReplicatedDict[str, int](tmp_path / "other", address=old.addresses[1]))
     other["k"] = 1
     founder = old.open(0)
     wait_until(lambda: bool(said(caplog, logging.INFO, old.addresses[1], "is of another cluster")), "it is known")
     back = old.open(2)
-    wait_until(lambda: old.has_stopped(back), "the one that comes back elsewhere is told all the same")
+    wait_until_stopped(back)
     other["k"] = founder["k"] = 2
     wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
     assert len(said(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
     other.close()
     late = old.open(1)
-    wait_until(lambda: old.has_stopped(late), "the one that comes back later is told, too")
+    wait_until_stopped(late)
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_founder_may_have_joined_an_old_member(tmp_path: Path, stack: ExitStack) -> None:
+def test_a_founder_may_have_joined_an_old_member(old: Old) -> None:
     """The founder is often started with the same join= as before the recovery. Even if an old member is running at that
     address, the founder starts, and tells it to stop."""
-    old = Old(tmp_path, stack)
-    for _ in range(2):  # each recovery founds another cluster
-        assert recover(tmp_path / "n0", "--yes").exit_code == 0
+    old.recover()  # each recovery founds another cluster
     back = old.open(1)
     founder = old.open(0, join=old.addresses[1])
     assert founder["k"] == "before"
-    wait_until(lambda: old.has_stopped(back), "it has stopped")
+    wait_until_stopped(back)
 
 
 @pytest.mark.usefixtures("impatient")
@@ -198,24 +197,22 @@ def test_a_founder_that_was_recovered_and_moved_knows_them_all(tmp_path: Path, s
     old = Old(tmp_path, stack)
     shutil.copytree(tmp_path / "n0", tmp_path / "copy")
     (elsewhere,) = free_addresses(1)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
-    assert recover(tmp_path / "n0", "--address", elsewhere, "--yes").exit_code == 0
+    old.recover()
+    old.recover("--address", elsewhere)
     (tmp_path / "n0").rename(tmp_path / "moved")
     (tmp_path / "copy").rename(tmp_path / "n0")
     founder = old.open(0, "moved", address=elsewhere)
     back = [old.open(0), old.open(1)]
-    wait_until(lambda: all(map(old.has_stopped, back)), "both have stopped")
+    wait_until_stopped(*back)
     with pytest.raises(RemovedError, match=f"continues as {founder.status().cluster_id}, founded by {elsewhere}"):
         back[0]["k"]
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_note_that_cannot_be_left(tmp_path: Path, stack: ExitStack) -> None:
+def test_a_note_that_cannot_be_left(tmp_path: Path, old: Old) -> None:
     """If an old member can't write the note that says why it must not be opened, it stops anyway, and the error says
     so. When it is opened again, it is told again."""
-    old = Old(tmp_path, stack)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
-    stack.enter_context(old.open(0))
+    old.open(0)
     in_the_way = tmp_path / "n1" / "superseded.new"
     in_the_way.mkdir()
     back = old.open(1)
@@ -225,14 +222,12 @@ def test_a_note_that_cannot_be_left(tmp_path: Path, stack: ExitStack) -> None:
     back.close()
     in_the_way.rmdir()
     again = old.open(1)
-    wait_until(lambda: old.has_stopped(again), "it has stopped again")
+    wait_until_stopped(again)
 
 
-def test_a_forked_child_calls_nobody(tmp_path: Path, stack: ExitStack) -> None:
+def test_a_forked_child_calls_nobody(old: Old) -> None:
     """A forked child of the founder closes its copies of the connections to old members. The parent keeps using
     them."""
-    old = Old(tmp_path, stack)
-    assert recover(tmp_path / "n0", "--yes").exit_code == 0
     living = [old.open(1), old.open(2)]
     leader_of(living)
     old.open(0)
@@ -246,7 +241,7 @@ def test_a_forked_child_calls_nobody(tmp_path: Path, stack: ExitStack) -> None:
     assert all(client._socket.fileno() > 0 for client in telling)
 
 
-def test_ever_other_words_are_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """However often a client reports another recovery, a running cluster logs only one line, without line breaks."""
     certificates = Certificates(tmp_path)
     with cluster(tmp_path, **given("secret", certificates)) as nodes:
