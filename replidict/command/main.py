@@ -82,15 +82,16 @@ def serve(
     if no_vote and join is None:
         raise click.UsageError("--no-vote goes with --join: founders all vote")
     entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
+    for_new_node = bootstrap or peers or join is not None
     if (directory / FILE_NAME).exists():
-        if bootstrap or peers or join is not None:
+        if for_new_node:
             logger.info("%s: %s has a node already: --bootstrap, --peer and --join are for new ones", name, directory)
         # An existing node uses these addresses only to check that they belong to its own cluster.
         entering = {"peers": peers}
         with suppress(ReplidictError):  # an invalid address can't be checked
             if join is not None and not is_same(join, addr):
                 entering = {"join": join}
-    elif not (bootstrap or peers or join is not None):
+    elif not for_new_node:
         raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join")
     try:
         from replidict.http import server
@@ -111,7 +112,8 @@ SILENT = {"set", "delete", "serve"}
 
 
 class _Commands(click.Group):
-    """A command group that lists its commands in the order in which they were added."""
+    """A command group that lists its commands in the order in which they were added, and explains how to pass an
+    argument that was mistaken for an option."""
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -126,7 +128,17 @@ class _Commands(click.Group):
     @override
     def invoke(self, ctx: click.Context) -> Any:
         with errors_as_messages():
-            return super().invoke(ctx)
+            try:
+                return super().invoke(ctx)
+            except click.NoSuchOption as error:
+                command, option = ctx.invoked_subcommand, error.option_name
+                if command in ("keys", "export") and option == "--prefix":  # other commands have this option
+                    hint = f"the prefix is an argument: {command} PREFIX"
+                elif command == "set" and not error.possibilities:
+                    hint = "if it is the value, write -- before it: set KEY -- -5"
+                else:
+                    raise
+                raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None
 
 
 @click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 80})
