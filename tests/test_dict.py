@@ -337,6 +337,34 @@ def test_delete_many(d: Dict) -> None:
     assert d == {"d": 4, "e": 6} and d.ttl("e") is not None
 
 
+def test_delete_many_refuses_pairs(d: Dict) -> None:
+    """The pairs that `scan` and `items` return are refused, instead of being ignored as absent keys. One of them may be
+    out of date."""
+    d.update({"p/1": 1, "p/2": "two"})
+    outdated = d.scan("p/")
+    d["p/1"] = 2
+    calls: list[Callable[[], object]] = [
+        lambda: d.delete_many(outdated),
+        lambda: d.delete_many(d.items()),
+        lambda: d.delete_many(iter(d.snapshot().items())),
+        lambda: asyncio.run(d.aio.delete_many(d.aio.scan("p/"))),
+        lambda: d.transact(lambda t: t.delete_many(t.scan("p/"))),
+        lambda: d.transact(lambda t: t.delete_many(t.items())),
+    ]
+    for call in calls:
+        with pytest.raises(TypeError, match=r"is a key with its value.* \[key for key, _ in pairs\]"):
+            call()
+    assert d == {"p/1": 2, "p/2": "two"}
+
+
+def test_delete_many_removes_keys_that_look_like_pairs(d: Dict) -> None:
+    """A tuple is removed if it is a key, even if it is a pair of the dict, too. Other absent tuples are ignored."""
+    for delete in (d.delete_many, lambda keys: d.transact(lambda t: t.delete_many(keys))):
+        d.update({"a": 1, ("a", 1): 0})
+        assert delete([("a", 2), ("a", object()), ("b", 1), ("a", 1, 2)]) == 0
+        assert delete([("a", 1)]) == 1 and d == {"a": 1}
+
+
 def test_delete_many_counts_what_it_removes(d: Dict) -> None:
     """If several calls remove the same keys while another thread stores them, each removal is counted once."""
     removed: list[int] = []

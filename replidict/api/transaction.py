@@ -30,6 +30,7 @@ from replidict.machine.outcomes import Item
 from replidict.machine.transactions import conflicts
 from replidict.node.arguments import (
     at_key,
+    check_no_pairs,
     encoded_key,
     encoded_value,
     key_under,
@@ -562,14 +563,16 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             keys: The keys.
 
         Raises:
-            TypeError: `keys` is a single str.
+            TypeError: As for `ReplicatedDict.delete_many`.
             ReplidictError: The transaction has ended.
         """
-        removed = 0
-        for key in keys_of(keys):
+        listed, removed = keys_of(keys), 0
+        for key in listed:
             if key in self:
                 del self[key]
                 removed += 1
+        if not removed:
+            check_no_pairs(listed, self._value_of, self._codec)
         return removed
 
     @override

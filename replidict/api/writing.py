@@ -377,7 +377,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             How many of the keys were present.
 
         Raises:
-            TypeError: `keys` is a single str.
+            TypeError: `keys` is a single str. Or none of the keys was present, and one of them is a `(key, value)` pair
+                of this dict, as `scan` and `items` return them.
             EncodingError: A key is not hashable, or is too long; nothing was changed.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `update`.
 

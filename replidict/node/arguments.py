@@ -177,7 +177,7 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
     """Encode many keys and values. If one of them can't be encoded, the `EncodingError` names the key."""
     listed = [(key, value) for key, value in pairs]
     keys = [key for key, _ in listed]
-    if isinstance(codec, FaithfulCodec) and _STR.issuperset(map(type, keys)):
+    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
         with suppress(EncodingError):  # the loop below raises it again, and names the key
             data, values = encode_all(keys), encode_all([value for _, value in listed])
             longest, largest = max(map(len, data), default=0), max(map(len, values), default=0)
@@ -205,7 +205,24 @@ def keys_of(keys: Any) -> list[Any]:
     return list(keys)
 
 
-_STR = frozenset({str})
+def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], codec: Codec) -> None:
+    """Raise `TypeError` if a key that `delete_many` has not found is a pair of the dict, as `scan` and `items` return
+    them. `stored` returns the encoded value of a key, or None.
+
+    A tuple can be a key, too. So call this only if none of the keys was present.
+    """
+    for pair in absent:
+        if type(pair) is not tuple or len(pair) != 2 or (data := stored(pair[0])) is None:
+            continue
+        try:
+            encoded = codec.encode(pair[1])
+        except Exception:  # noqa: BLE001 -- what the codec refuses is not a value of the dict
+            continue
+        if encoded == data:
+            raise TypeError(
+                f"{brief(pair)} is a key with its value, as scan() and items() return them, so nothing was removed: "
+                "give delete_many() only the keys, [key for key, _ in pairs]"
+            )
 
 
 def number_of(value: object, name: str, what: str) -> int:

@@ -17,6 +17,7 @@ from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import add, number
 from replidict.node.arguments import (
+    check_no_pairs,
     encoded_key,
     encoded_pairs,
     encoded_value,
@@ -305,7 +306,7 @@ class Operations(Generic[K, V]):
             return _removal(cmd.Remove(encoded, item.revision)), value_of(self._decode, key, item.value)
 
         what = f"the value of key {brief(key)}"
-        take = self._take(encoded, self._size_of(key))
+        take = self._take(encoded, len(self._stored(key) or b""))
         taken, value = yield from write_if_unchanged(self._node, look, NOTHING, what, seconds, take)
         return self._decode(taken[1]) if isinstance(taken, list) else value
 
@@ -320,14 +321,14 @@ class Operations(Generic[K, V]):
         """Return the command that removes a key, or the last one, if every machine can decode its value (rule 2)."""
         return Prepared(cmd.Take(key), len(key or b"") + size) if self._decode is DEFAULT_CODEC.decode else None
 
-    def _size_of(self, key: K) -> int:
-        """Return the size of a key's value, or 0 if it is not known yet.
+    def _stored(self, key: Hashable) -> bytes | None:
+        """Return the encoded value of a key without waiting: None if it is absent, or the copy can't be read yet.
 
-        A write that returns this value counts as so large, because all nodes keep the results of a batch until the next
+        A write that returns this value counts its size, because all nodes keep the results of a batch until the next
         one is applied. Without that, one batch could return the same large value to hundreds of callers.
         """
         item = self._find(key) if self._node.copied else None
-        return 0 if item is None else len(item.value)
+        return None if item is None else item.value
 
     def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
         while True:
@@ -349,7 +350,7 @@ class Operations(Generic[K, V]):
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
         encoded, data = self._key(key), self._value(default)
         fresh = value_of(self._decode, key, data)  # decode the value before storing it, because decoding may fail
-        size = len(encoded) + max(len(data), self._size_of(key))
+        size = len(encoded) + max(len(data), len(self._stored(key) or b""))
         found = yield Prepared(cmd.SetDefault(encoded, data), size), seconds
         assert isinstance(found, bytes)
         return fresh if found == data else value_of(self._decode, key, found)
@@ -386,17 +387,19 @@ class Operations(Generic[K, V]):
         transaction is applied, which only checks that all the keys are absent. If some exist, that check fails, and its
         result lists them.
         """
-        found = [data for key in keys_of(keys) if (data := self._found(key)) is not None]
-        if not found:
-            return 0
+        keys = keys_of(keys)
+        found = [data for key in keys if (data := self._found(key)) is not None]
         encoded = [(key, key) for key in dict(zip(places(found), found, strict=True)).values()]  # 1 and 1.0 are one key
 
         def prepare(part: Pairs, size: int) -> Prepared:
             look = cmd.Transact([(key, None) for key, _ in part], [])
             return Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look)
 
-        results = yield from self._in_turn(encoded, CHECKED_BYTES, prepare, seconds, "removed")
-        return sum(len(present) for present in results if isinstance(present, list))
+        results = (yield from self._in_turn(encoded, CHECKED_BYTES, prepare, seconds, "removed")) if found else []
+        removed = sum(len(present) for present in results if isinstance(present, list))
+        if not removed:
+            check_no_pairs(keys, self._stored, self._codec)
+        return removed
 
     def _in_turn(
         self, entries: Pairs, more: int, prepare: Callable[[Pairs, int], Prepared], seconds: float, done: str
