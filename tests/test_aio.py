@@ -7,11 +7,13 @@ import asyncio
 import gc
 import inspect
 import threading
+import time
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from decimal import Decimal
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -51,15 +53,21 @@ def nothing_said(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     assert not [text for text in said if "took" not in text]  # ignore slow callbacks: the machine may be busy
 
 
-def run(main: Coroutine[Any, Any, Any]) -> Any:
-    return asyncio.run(main, debug=True)
+@pytest.fixture
+def a(d: Dict) -> Async:
+    return d.aio
+
+
+def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Let a coroutine function be called like a plain one: it runs in a new event loop, in debug mode."""
+    return wraps(test)(lambda *arguments, **named: asyncio.run(test(*arguments, **named), debug=True))
 
 
 async def until(condition: Callable[[], bool], what: str) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)
-    assert condition(), what
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        await asyncio.sleep(0.001)
 
 
 OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
@@ -128,9 +136,7 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
         except Exception as error:  # noqa: BLE001 -- errors of any type are compared
             return type(error), str(error)
         if isinstance(found, tuple) and found and isinstance(found[0], Member):
-            return tuple(
-                replace(member, digest="", digest_index=0) for member in found
-            )  # digests are only made now and then
+            return [replace(member, digest="", digest_index=0) for member in found]  # digests are made now and then
         return found
 
     async def call(a: Async, name: str, args: Any, kwargs: Any) -> Any:
@@ -138,11 +144,7 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
         assert inspect.isawaitable(result)
         return await result
 
-    with (
-        ReplicatedDict[Any, Any](tmp_path / "one") as one,
-        ReplicatedDict[Any, Any](tmp_path / "two") as two,
-        asyncio.Runner(debug=True) as runner,
-    ):
+    with Dict(tmp_path / "one") as one, Dict(tmp_path / "two") as two, asyncio.Runner(debug=True) as runner:
         for name, args, kwargs in OPERATIONS:
             expected = outcome(lambda: getattr(one, name)(*args, **kwargs))  # noqa: B023
             found = outcome(lambda: runner.run(call(two.aio, name, args, kwargs)))  # noqa: B023
@@ -183,80 +185,73 @@ def test_reads_of_memory_need_no_await(d: Dict) -> None:
         a["c"]
 
 
-def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> None:
+@in_a_loop
+async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> None:
     """`aio.open` opens and closes the dict in the background, and raises the same errors as `ReplicatedDict`."""
-
-    async def main() -> None:
-        async with aio.open(tmp_path / "d", timeout=60.0) as a:
-            assert await a.set("x", 1) == 1
-            assert a.sync["x"] == 1
-        with pytest.raises(ClosedError):
-            await a.set("x", 2)
-        with pytest.raises(ValueError, match="peers= needs address="):
-            async with aio.open(tmp_path / "e", peers=["127.0.0.1:1"]):
-                pass
-
-    run(main())
+    async with aio.open(tmp_path / "d", timeout=60.0) as a:
+        assert await a.set("x", 1) == 1
+        assert a.sync["x"] == 1
+    with pytest.raises(ClosedError):
+        await a.set("x", 2)
+    with pytest.raises(ValueError, match="peers= needs address="):
+        async with aio.open(tmp_path / "e", peers=["127.0.0.1:1"]):
+            pass
 
 
-def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_a_loop
+async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An event loop is woken once for all answers of a step of the node, and no thread is started."""
     node, a = d._host.node, d.aio
     gate = threading.Event()
     woken: list[int] = []
 
-    async def main() -> None:
-        await a.set("x", 0)  # opens the session
-        await a.barrier()
-        loop = asyncio.get_running_loop()
-        [inbox] = a._calls._inboxes.values()
-        wake = loop.call_soon_threadsafe
+    await a.set("x", 0)  # opens the session
+    await a.barrier()
+    loop = asyncio.get_running_loop()
+    [inbox] = a._calls._inboxes.values()
+    wake = loop.call_soon_threadsafe
 
-        def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
-            woken.append(len(inbox._rung))
-            return wake(*args, **kwargs)
+    def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
+        woken.append(len(inbox._rung))
+        return wake(*args, **kwargs)
 
-        monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
-        node.call(gate.wait)
-        threads = threading.active_count()
-        writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
-        await asyncio.sleep(0)
-        assert threading.active_count() == threads
-        gate.set()
-        assert len(set(await asyncio.gather(*writes))) == 200
-        assert woken == [200]
-
-    run(main())
+    monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
+    node.call(gate.wait)
+    threads = threading.active_count()
+    writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
+    await asyncio.sleep(0)
+    assert threading.active_count() == threads
+    gate.set()
+    assert len(set(await asyncio.gather(*writes))) == 200
+    assert woken == [200]
 
 
-def test_a_large_value_for_many_callers(d: Dict) -> None:
+@in_a_loop
+async def test_a_large_value_for_many_callers(d: Dict) -> None:
     """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
     d["large"], gate, proposals = bytes(600_000), threading.Event(), d._host.node.proposals
 
-    async def main() -> None:
-        before = proposals._sequence
-        d._host.node.call(gate.wait)
-        calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
-        await asyncio.sleep(0)
-        gate.set()
-        assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
-        assert proposals._sequence - before >= 10
-
-    run(main())
+    before = proposals._sequence
+    d._host.node.call(gate.wait)
+    calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
+    await asyncio.sleep(0)
+    gate.set()
+    assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
+    assert proposals._sequence - before >= 10
 
 
-def test_any_number_of_loops(d: Dict) -> None:
+def test_any_number_of_loops(a: Async) -> None:
     """Event loops in several threads can use one dict at the same time, and the dict forgets loops that have ended."""
-    a = d.aio
 
+    @in_a_loop
     async def write(name: str) -> None:
         await asyncio.gather(*(a.set(f"{name}/{number}", number) for number in range(50)))
         async with a.lock("one for all"):
             assert await a.get(f"{name}/7", linearizable=True) == 7
 
     with ThreadPoolExecutor(4) as threads:
-        list(threads.map(lambda name: run(write(name)), "abcd"))
-    assert len(d) == 200
+        list(threads.map(write, "abcd"))
+    assert len(a) == 200
 
     def forgotten() -> bool:
         gc.collect()
@@ -265,10 +260,9 @@ def test_any_number_of_loops(d: Dict) -> None:
     wait_until(forgotten, "the node's thread has finished its last step")
 
 
-def test_a_loop_that_is_closed_with_calls_under_way(d: Dict) -> None:
+def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
     """If an event loop is closed while calls are in flight, they leave no lock, waiter or watch behind, and other
     callers are not affected."""
-    a = d.aio
     gate = threading.Event()
 
     async def hold() -> None:
@@ -330,7 +324,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
         await until(lambda: len(a.sync._host.node.proposals._left) == 1, "one write is given up")
 
     with open_member(tmp_path, addresses, 0, timeout=0.3) as one:
-        run(main(one.aio))
+        asyncio.run(main(one.aio), debug=True)
         with open_member(tmp_path, addresses, 1):
             assert one.wait_ready(60)
             wait_until(lambda: "written" in one, "the cancelled write is applied")
@@ -338,44 +332,40 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
             assert list(one) == ["written"]
 
 
-def test_closed_while_something_is_awaited(tmp_path: Path) -> None:
+@in_a_loop
+async def test_closed_while_something_is_awaited(a: Async) -> None:
     """When the dict is closed, all calls and iterations that wait raise `ClosedError`."""
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        a = d.aio
 
-        async def iterate() -> None:
-            async for _ in a.watch():
-                pass
+    async def iterate() -> None:
+        async for _ in a.watch():
+            pass
 
-        async def main() -> None:
-            async with a.lock("x"):
-                waiting: list[Awaitable[Any]] = [a.lock("x").acquire(), a.watch().next(), iterate()]
-                tasks = [asyncio.ensure_future(each) for each in waiting]
-                candidates = [a.run_as_leader(name, lambda held: asyncio.Event().wait()) for name in "xy"]
-                await until(lambda: candidates[1].is_leader, "it leads")
-                await until(lambda: a.locks()[0].waiters == 2 == a.status().watchers, "all of them wait")
-                await a.close()
-                outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-                assert [type(outcome) for outcome in outcomes] == [ClosedError] * 3
-                for candidate in candidates:
-                    await candidate.wait()
-                    assert candidate.error is None
-                with pytest.raises(ClosedError):
-                    await a.lock("y").acquire()
-                with pytest.raises(ClosedError):
-                    await a.barrier()
-                with pytest.raises(ClosedError):
-                    a.watch()
-                raise KeyError("the block ends with this, and not with LockLost")
-
-        with pytest.raises(KeyError, match="the block"):
-            run(main())
+    with pytest.raises(KeyError, match="the block"):
+        async with a.lock("x"):
+            waiting: list[Awaitable[Any]] = [a.lock("x").acquire(), a.watch().next(), iterate()]
+            tasks = [asyncio.ensure_future(each) for each in waiting]
+            candidates = [a.run_as_leader(name, lambda held: asyncio.Event().wait()) for name in "xy"]
+            await until(lambda: candidates[1].is_leader, "it leads")
+            await until(lambda: a.locks()[0].waiters == 2 == a.status().watchers, "all of them wait")
+            await a.close()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+            assert [type(outcome) for outcome in outcomes] == [ClosedError] * 3
+            for candidate in candidates:
+                await candidate.wait()
+                assert candidate.error is None
+            with pytest.raises(ClosedError):
+                await a.lock("y").acquire()
+            with pytest.raises(ClosedError):
+                await a.barrier()
+            with pytest.raises(ClosedError):
+                a.watch()
+            raise KeyError("the block ends with this, and not with LockLost")
 
 
-def test_locks(d: Dict) -> None:
+@in_a_loop
+async def test_locks(a: Async) -> None:
     """One task at a time holds a lock, in the order of the requests, even if all use the same lock object. A task that
     has lost its lock gets `LockLost`. A semaphore never grants more permits than it has."""
-    a = d.aio
     inside: list[int] = []
 
     async def enter(lock: aio.Lock, number: int) -> None:
@@ -386,29 +376,26 @@ def test_locks(d: Dict) -> None:
             assert inside[-1] == number
             held.check()
 
-    async def main() -> None:
-        lock = a.lock("x", info="me")
-        await asyncio.gather(*(enter(lock, number) for number in range(8)))
-        assert inside == list(range(8)) and not lock.locked() and lock.held is None and "unlocked" in repr(lock)
-        with pytest.raises(RuntimeError, match="is not held by this object"):
-            await lock.release()
-        with pytest.raises(LockLost):
-            async with lock as held:
-                assert not await a.lock("x").acquire(blocking=False)
-                assert await a.break_lock("x", token=held.token)
-        permits = a.semaphore("s", 2)
-        assert await permits.acquire() and await permits.acquire() and not await permits.acquire(timeout=0.01)
-        await permits.release()
-        await permits.release()
-
-    run(main())
+    lock = a.lock("x", info="me")
+    await asyncio.gather(*(enter(lock, number) for number in range(8)))
+    assert inside == list(range(8)) and not lock.locked() and lock.held is None and "unlocked" in repr(lock)
+    with pytest.raises(RuntimeError, match="is not held by this object"):
+        await lock.release()
+    with pytest.raises(LockLost):
+        async with lock as held:
+            assert not await a.lock("x").acquire(blocking=False)
+            assert await a.break_lock("x", token=held.token)
+    permits = a.semaphore("s", 2)
+    assert await permits.acquire() and await permits.acquire() and not await permits.acquire(timeout=0.01)
+    await permits.release()
+    await permits.release()
 
 
-def test_watching(tmp_path: Path) -> None:
+@in_a_loop
+async def test_watching(tmp_path: Path) -> None:
     """A watch reports each change once, in order. It can begin with a snapshot, and raises `HistoryLost` if it has
     missed changes."""
-
-    async def main(a: Async) -> None:
+    async with aio.open(tmp_path / "d", options=Options(history_entries=10)) as a:
         await a.set("x", 0)
         async with a.watch(snapshot=True) as watch:
             state = await watch.next(0)
@@ -433,72 +420,64 @@ def test_watching(tmp_path: Path) -> None:
         gc.collect()
         assert a.status().watchers == 0
 
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(history_entries=10)) as d:
-        run(main(d.aio))
 
-
-def test_who_reads_much_lets_others_go_on(d: Dict) -> None:
+@in_a_loop
+async def test_a_busy_watcher_lets_other_tasks_run(a: Async) -> None:
     """A task that reads many changes, all available already, lets other tasks of its event loop run in between."""
+    async with a.watch() as watch:
+        for number in range(100):
+            await a.set("x", number)
+        turns = 0
 
-    async def main(a: Async) -> None:
-        async with a.watch() as watch:
-            for number in range(100):
-                await a.set("x", number)
-            turns = 0
+        async def others() -> None:
+            nonlocal turns
+            while True:
+                turns += 1
+                await asyncio.sleep(0)
 
-            async def others() -> None:
-                nonlocal turns
-                while True:
-                    turns += 1
-                    await asyncio.sleep(0)
-
-            other = asyncio.ensure_future(others())
-            assert len([await watch.next(0) for _ in range(100)]) == 100
-            other.cancel()
-            assert turns > 1
-
-    run(main(d.aio))
+        other = asyncio.ensure_future(others())
+        assert len([await watch.next(0) for _ in range(100)]) == 100
+        other.cancel()
+        assert turns > 1
 
 
-def test_transactions(d: Dict) -> None:
+@in_a_loop
+async def test_transactions(a: Async) -> None:
     """A transaction that conflicts with another write runs again, or raises `TransactionConflict`. Its writes are
     applied once, and all at the same time."""
+    await a.update({"a": 100, "b": 0})
 
-    async def main(a: Async) -> None:
-        await a.update({"a": 100, "b": 0})
+    async def move(t: Any, by: int) -> int:
+        t["a"] -= by
+        await asyncio.sleep(0)
+        t["b"] += by
+        return int(t["b"])
 
-        async def move(t: Any, by: int) -> int:
-            t["a"] -= by
-            await asyncio.sleep(0)
-            t["b"] += by
-            return int(t["b"])
+    assert sorted(await asyncio.gather(*(a.transact(move, 1) for _ in range(20)))) == list(range(1, 21))
+    assert (a["a"], a["b"]) == (80, 20)
+    with pytest.raises(TransactionConflict, match="'a' changed"):
+        async with a.transaction(linearizable=True) as t:
+            t["b"] = t["a"]
+            await a.set("a", 10)
+    with pytest.raises(ZeroDivisionError):
+        async with a.transaction() as t:
+            t["b"] = 1 / 0
+    assert (a["a"], a["b"]) == (10, 20)
 
-        assert sorted(await asyncio.gather(*(a.transact(move, 1) for _ in range(20)))) == list(range(1, 21))
-        assert (a["a"], a["b"]) == (80, 20)
-        with pytest.raises(TransactionConflict, match="'a' changed"):
-            async with a.transaction(linearizable=True) as t:
-                t["b"] = t["a"]
-                await a.set("a", 10)
-        with pytest.raises(ZeroDivisionError):
-            async with a.transaction() as t:
-                t["b"] = 1 / 0
-        assert (a["a"], a["b"]) == (10, 20)
+    async def in_a_group(t: Any) -> None:
+        async with asyncio.TaskGroup() as group:
+            t["b"] = t["a"] if t["a"] > 10 else await a.increment("a") and t["c"]
+            group.create_task(asyncio.sleep(0))
 
-        async def in_a_group(t: Any) -> None:
-            async with asyncio.TaskGroup() as group:
-                t["b"] = t["a"] if t["a"] > 10 else await a.increment("a") and t["c"]
-                group.create_task(asyncio.sleep(0))
-
-        assert await a.transact(in_a_group) is None and a["b"] == 11
-
-    run(main(d.aio))
+    assert await a.transact(in_a_group) is None and a["b"] == 11
 
 
-def test_one_leads(tmp_path: Path) -> None:
+@in_a_loop
+async def test_one_leads(tmp_path: Path) -> None:
     """Only one candidate runs the work. The work is cancelled when its lock is lost, moves to another candidate when
     its own one stops, and runs again after an error."""
-
-    async def main(one: Async, two: Async) -> None:
+    with cluster(tmp_path, 2) as nodes:
+        one, two = (node.aio for node in nodes)
         leading: list[str] = []
 
         def work(name: str) -> Callable[[Held], Awaitable[None]]:
@@ -530,11 +509,11 @@ def test_one_leads(tmp_path: Path) -> None:
         await done.wait()
         assert done.error is None and one.locks() == ()
 
-    with cluster(tmp_path, 2) as nodes:
-        run(main(nodes[0].aio, nodes[1].aio))
 
-
-def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_a_loop
+async def test_work_that_ends_because_the_lock_was_lost_has_not_failed(
+    a: Async, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Work that raises `LockLost` because it has lost its lock starts again at once, without the pause that follows
     other errors."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
@@ -548,58 +527,47 @@ def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkey
         finally:
             held.check()
 
-    async def main() -> None:
-        async with d.aio.run_as_leader("taken", work) as candidate:
-            await until(lambda: len(tokens) == 1, "it leads")
-            assert await d.aio.break_lock("taken", token=tokens[0])
-            await until(lambda: len(tokens) == 2, "it leads again")
-            assert isinstance(candidate.error, LockLost)
-
-    run(main())
+    async with a.run_as_leader("taken", work) as candidate:
+        await until(lambda: len(tokens) == 1, "it leads")
+        assert await a.break_lock("taken", token=tokens[0])
+        await until(lambda: len(tokens) == 2, "it leads again")
+        assert isinstance(candidate.error, LockLost)
 
 
-def test_work_that_is_no_coroutine_function(d: Dict) -> None:
+@in_a_loop
+async def test_work_that_is_no_coroutine_function(a: Async) -> None:
     """If the work is a plain function, the error says that its result can't be awaited."""
-
-    async def main() -> None:
-        async with d.aio.run_as_leader("work", lambda held: held.name) as candidate:  # type: ignore[arg-type,return-value]
-            await until(lambda: candidate.error is not None, "its work was called")
-            assert "it returned 'work', which can't be awaited" in str(candidate.error)
-
-    run(main())
+    async with a.run_as_leader("work", lambda held: held.name) as candidate:  # type: ignore[arg-type,return-value]
+        await until(lambda: candidate.error is not None, "its work was called")
+        assert "it returned 'work', which can't be awaited" in str(candidate.error)
 
 
-def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_a_loop
+async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """While the node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
     node = node_of(d)
     monkeypatch.setattr(node, "_is_as_new", lambda: False)
     node.call_and_wait(node.withhold_copy)
 
-    async def main() -> None:
-        watch = d.aio.watch(snapshot=True)
-        async with asyncio.timeout(60):
-            assert await watch.next(0.01) is None
-            waiting = asyncio.ensure_future(watch.next())
-            await asyncio.sleep(0)
-            watch.close()
-            with pytest.raises(ClosedError):
-                await waiting
-
-    run(main())
+    watch = d.aio.watch(snapshot=True)
+    async with asyncio.timeout(60):
+        assert await watch.next(0.01) is None
+        waiting = asyncio.ensure_future(watch.next())
+        await asyncio.sleep(0)
+        watch.close()
+        with pytest.raises(ClosedError):
+            await waiting
 
 
-def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
+@in_a_loop
+async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
     """A candidate in an attached process waits for the copy for longer than plain reads do."""
-
-    async def main(a: Async) -> None:
-        async with a.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:
-            await asyncio.wait([candidate._task], timeout=0.1)
-            assert candidate.error is None
-            node.call(node.show_copy)
-            await until(lambda: candidate.is_leader, "it leads")
-
     with alone(tmp_path / "d", "attached") as d:
         node = d._host.node
         node.patience = 0.01
         node.call_and_wait(node.withhold_copy)
-        run(main(d.aio))
+        async with d.aio.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:
+            await asyncio.wait([candidate._task], timeout=0.1)
+            assert candidate.error is None
+            node.call(node.show_copy)
+            await until(lambda: candidate.is_leader, "it leads")

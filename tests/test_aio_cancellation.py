@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Literal
+from unittest.mock import Mock
 
+import anyio
 import pytest
 
 from replidict import Held, Options, ReplicatedDict, aio
-from replidict.aio import AsyncDict
-from tests.clusters import Dict
+from replidict.aio.calls import in_thread
+from tests.clusters import Dict, wait_until
+from tests.test_aio import Async, in_a_loop, until
 
-Async = AsyncDict[Any, Any]
+Scenario = Callable[[Async], Coroutine[Any, Any, None]]
 
 How = Literal["at once", "late", "again and again"]
 """When a waiting task is cancelled: at once; late, when what it waits for has arrived but the task has not continued
@@ -71,6 +75,7 @@ def nothing_is_left(d: Dict) -> bool:
     return not (d.locks() or node.locks._requests or users or d.status().watchers or node.reads.confirmed)
 
 
+@in_a_loop
 async def cancel_everywhere(
     how: How,
     scenario: Callable[[], Coroutine[Any, Any, None]],
@@ -82,7 +87,7 @@ async def cancel_everywhere(
     it ends before that. It must wait at least `least` times, and each run must leave nothing behind."""
     async with around():
         await scenario()
-    await until(is_clean)
+    await until(is_clean, "nothing is left")
     threads, files = threading.active_count(), len(os.listdir("/dev/fd"))
     number, runs = 1, 0
     while True:
@@ -98,18 +103,12 @@ async def cancel_everywhere(
         over = cancelling.waits < number
         assert outcome is None if over else isinstance(outcome, asyncio.CancelledError)
         assert asyncio.all_tasks() == {asyncio.current_task()}
-        await until(lambda: is_clean() and threading.active_count() <= threads)
+        await until(lambda: is_clean() and threading.active_count() <= threads, "nothing is left")
         assert len(os.listdir("/dev/fd")) == files
         if not over:
             number += 1
         elif number > least:  # otherwise some answers came before they were waited for, so run it again
             return
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 @asynccontextmanager
@@ -120,7 +119,7 @@ async def held_by_another(d: Dict, name: str) -> AsyncIterator[None]:
 
     async def release() -> None:
         with suppress(asyncio.CancelledError):
-            await until(lambda: any(info.waiters for info in d.locks()))
+            await until(lambda: any(info.waiters for info in d.locks()), "somebody waits")
         holder.release()
 
     releasing = asyncio.ensure_future(release())
@@ -192,7 +191,7 @@ async def lead(a: Async) -> None:
         await begun.wait()
 
 
-SCENARIOS: list[tuple[Callable[[Async], Coroutine[Any, Any, None]], int]] = [
+SCENARIOS: list[tuple[Scenario, int]] = [
     (lock_and_release, 2), (lock_in_a_block, 3), (lease, 4), (transact, 4), (write_and_read, 3),
     (watch, 2), (lead, 2),
 ]  # fmt: skip
@@ -204,24 +203,17 @@ EACH_HOW = pytest.mark.parametrize("how", ["at once", "late", "again and again"]
 
 @EACH_HOW
 @pytest.mark.parametrize(("scenario", "least"), SCENARIOS, ids=lambda value: getattr(value, "__name__", ""))
-def test_cancelled_wherever_it_waits(
-    d: Dict, how: How, scenario: Callable[[Async], Coroutine[Any, Any, None]], least: int
-) -> None:
+def test_cancelled_wherever_it_waits(d: Dict, how: How, scenario: Scenario, least: int) -> None:
     """A call that is cancelled raises `CancelledError`, wherever it was waiting, and leaves no lock, waiter, lease,
     watch, task, thread or file behind."""
-    asyncio.run(cancel_everywhere(how, lambda: scenario(d.aio), least, lambda: nothing_is_left(d)), debug=True)
+    cancel_everywhere(how, lambda: scenario(d.aio), least, lambda: nothing_is_left(d))
 
 
 @EACH_HOW
 @pytest.mark.parametrize("scenario", [lock_and_release, lead], ids=["acquire", "candidate"])
-def test_cancelled_while_it_stands_in_line(
-    d: Dict, how: How, scenario: Callable[[Async], Coroutine[Any, Any, None]]
-) -> None:
+def test_cancelled_while_it_stands_in_line(d: Dict, how: How, scenario: Scenario) -> None:
     """A cancelled waiter for a lock leaves the queue, or releases the lock if it was granted meanwhile."""
-    asyncio.run(
-        cancel_everywhere(how, lambda: scenario(d.aio), 2, lambda: nothing_is_left(d), lambda: held_by_another(d, "x")),
-        debug=True,
-    )
+    cancel_everywhere(how, lambda: scenario(d.aio), 2, lambda: nothing_is_left(d), lambda: held_by_another(d, "x"))
 
 
 @EACH_HOW
@@ -247,7 +239,7 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
         await standing._stand()
         assert works == ["begins", "ends"]
 
-    asyncio.run(cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d)), debug=True)
+    cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d))
 
 
 @EACH_HOW
@@ -258,97 +250,148 @@ def test_opening_is_cancelled_wherever_it_waits(tmp_path: Path, how: How) -> Non
         async with aio.open(tmp_path / "d") as a:
             assert len(a) == 0
 
-    asyncio.run(cancel_everywhere(how, open_and_close, 2, lambda: True), debug=True)
+    cancel_everywhere(how, open_and_close, 2, lambda: True)
 
 
-def test_stopped_twice(d: Dict) -> None:
+@in_a_loop
+async def test_stopped_twice(d: Dict) -> None:
     """If two callers stop a candidate, both wait until its work has ended. The work holds the lock until then, and its
     error is kept."""
+    begun = asyncio.Event()
+    held_to_the_end = False
 
-    async def main() -> None:
-        begun = asyncio.Event()
-        held_to_the_end = False
+    async def work(held: Held) -> None:
+        nonlocal held_to_the_end
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.05)  # long enough for the lock to be released too early
+            held_to_the_end = bool(d.locks())
+            raise OSError("it could not end well")
 
-        async def work(held: Held) -> None:
-            nonlocal held_to_the_end
-            begun.set()
-            try:
-                await asyncio.Event().wait()
-            finally:
-                await asyncio.sleep(0.05)  # long enough for the lock to be released too early
-                held_to_the_end = bool(d.locks())
-                raise OSError("it could not end well")
-
-        async with d.aio.run_as_leader("x", work) as standing:
-            await begun.wait()
-            first = asyncio.ensure_future(standing.stop())
-            await asyncio.sleep(0)
-            await asyncio.sleep(0)
-            await standing.stop()
-            assert held_to_the_end and isinstance(standing.error, OSError)
-            await first
-        await until(lambda: nothing_is_left(d))
-
-    asyncio.run(main(), debug=True)
-
-
-def test_answered_writes_that_were_left(d: Dict) -> None:
-    """A node forgets a cancelled write when it is answered, and not only after its timeout."""
-
-    async def main() -> None:
-        writes = [asyncio.create_task(d.aio.set("left", number, timeout=3600)) for number in range(100)]
+    async with d.aio.run_as_leader("x", work) as standing:
+        await begun.wait()
+        first = asyncio.ensure_future(standing.stop())
         await asyncio.sleep(0)
-        for write in writes:
-            write.cancel()
-        await asyncio.gather(*writes, return_exceptions=True)
-        assert d._host.node.proposals._left
-        await d.aio.set("after", 1)
-        d._host.node.call_and_wait(d._host.node.proposals.step)
-        assert not d._host.node.proposals._left
-
-    asyncio.run(main(), debug=True)
+        await asyncio.sleep(0)
+        await standing.stop()
+        assert held_to_the_end and isinstance(standing.error, OSError)
+        await first
+    await until(lambda: nothing_is_left(d), "nothing is left")
 
 
-def test_what_was_heard_already_wakes_nobody(d: Dict) -> None:
+@in_a_loop
+async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
+    """A node forgets a cancelled write when it is answered, and not only after its timeout."""
+    writes = [asyncio.create_task(d.aio.set("left", number, timeout=3600)) for number in range(100)]
+    await asyncio.sleep(0)
+    for write in writes:
+        write.cancel()
+    await asyncio.gather(*writes, return_exceptions=True)
+    assert d._host.node.proposals._left
+    await d.aio.set("after", 1)
+    d._host.node.call_and_wait(d._host.node.proposals.step)
+    assert not d._host.node.proposals._left
+
+
+@in_a_loop
+async def test_a_ring_ends_only_one_wait(d: Dict) -> None:
     """If a coroutine sees that its bell has rung before its event loop wakes it, that ring does not end its next
     wait."""
-
-    async def main() -> None:
-        bell = d.aio._calls.bell()
-        bell.ring()
-        assert await bell.wait()
-        waiting = asyncio.ensure_future(bell.wait(60))
-        for _ in range(5):
-            await asyncio.sleep(0)
-        assert not waiting.done()
-        bell.ring()
-        assert await waiting
-        assert not await bell.wait(0.001)
-
-    asyncio.run(main(), debug=True)
+    bell = d.aio._calls.bell()
+    bell.ring()
+    assert await bell.wait()
+    waiting = asyncio.ensure_future(bell.wait(60))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert not waiting.done()
+    bell.ring()
+    assert await waiting
+    assert not await bell.wait(0.001)
 
 
-def test_a_watch_is_read_on_at_once_after_a_cancelled_read(d: Dict) -> None:
+@in_a_loop
+async def test_a_watch_can_be_read_right_after_a_cancelled_read(d: Dict) -> None:
     """A watch can be read again before a cancelled read has ended, and no change is lost. A second read at the same
     time is refused, and the first one continues."""
+    async with d.aio.watch("read on") as watch:
+        cancelled = asyncio.create_task(watch.next())
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        write = asyncio.create_task(d.aio.set("read on", 1))
+        async with asyncio.timeout(60):
+            change = await watch.next()
+        assert change is not None and change.events[0].value == 1
+        await write
+        first = asyncio.create_task(watch.next())
+        await asyncio.sleep(0)
+        with pytest.raises(RuntimeError, match="another task"):
+            await watch.next()
+        await d.aio.set("read on", 2)
+        async with asyncio.timeout(60):
+            change = await first
+        assert change is not None and change.events[0].value == 2
+
+
+# -- anyio -------------------------------------------------------------------------------------------------------------
+#
+# Its scopes cancel a task repeatedly, and the tasks of its groups end together.
+
+
+def test_a_group_ends_together(d: Dict) -> None:
+    """If a task of a group fails, the others are cancelled: they release their locks, stop waiting for locks, write
+    nothing, and end the work that they ran as leaders."""
+    begun, ended = list[str](), list[str]()
+
+    async def hold(number: int) -> None:
+        async with d.aio.lock(f"x{number % 2}"):
+            await anyio.sleep_forever()
+
+    async def lead() -> None:
+        async def work(held: Held) -> None:
+            begun.append("work")
+            try:
+                await anyio.sleep_forever()
+            finally:
+                ended.append("work")
+
+        async with d.aio.run_as_leader("job", work):
+            await anyio.sleep_forever()
+
+    async def transfer() -> None:
+        async with d.aio.transaction() as t:
+            t["written"] = 1
+            await anyio.sleep_forever()
 
     async def main() -> None:
-        async with d.aio.watch("read on") as watch:
-            cancelled = asyncio.create_task(watch.next())
-            await asyncio.sleep(0)
-            cancelled.cancel()
-            write = asyncio.create_task(d.aio.set("read on", 1))
-            async with asyncio.timeout(60):
-                change = await watch.next()
-            assert change is not None and change.events[0].value == 1
-            await write
-            first = asyncio.create_task(watch.next())
-            await asyncio.sleep(0)
-            with pytest.raises(RuntimeError, match="another task"):
-                await watch.next()
-            await d.aio.set("read on", 2)
-            async with asyncio.timeout(60):
-                change = await first
-            assert change is not None and change.events[0].value == 2
+        with pytest.raises(ExceptionGroup) as error:
+            async with anyio.create_task_group() as group:
+                for number in range(4):
+                    group.start_soon(hold, number)
+                group.start_soon(lead)
+                group.start_soon(transfer)
+                with anyio.fail_after(30):
+                    while len(d.locks()) < 3 or sum(lock.waiters for lock in d.locks()) < 2 or not begun:
+                        await anyio.sleep(0.01)
+                raise KeyError("enough")
+        assert [type(each) for each in error.value.exceptions] == [KeyError]
+        assert ended == ["work"]
 
-    asyncio.run(main())
+    anyio.run(main)
+    assert "written" not in d
+    wait_until(lambda: nothing_is_left(d), "nothing is left")
+
+
+def test_a_cancelled_call_waits_for_its_thread_without_using_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    """anyio cancels a task again and again, but the task must not wake each time while it waits for its thread."""
+    wait = Mock(wraps=asyncio.wait)
+    monkeypatch.setattr(asyncio, "wait", wait)
+
+    async def main() -> None:
+        with anyio.move_on_after(0.01) as scope:
+            await in_thread(lambda: time.sleep(0.3))
+        assert scope.cancelled_caught
+
+    anyio.run(main)
+    assert wait.call_count == 2

@@ -38,11 +38,6 @@ def used(tmp_path: Path) -> Path:
     return path
 
 
-def assert_still_good(path: Path, **arguments: Any) -> None:
-    with ReplicatedDict[str, int](path, **arguments) as d:
-        assert d == {"a": 1}
-
-
 # -- arguments that make no sense -----------------------------------------------------------------------------------
 
 _HERE = "127.0.0.1:7101"
@@ -113,7 +108,8 @@ _WRONG: dict[str, list[Any]] = {
 
 @pytest.mark.parametrize("field", fields(Options), ids=lambda field: field.name)
 def test_wrong_options(field: Field[Any]) -> None:
-    """A wrong value raises a `ValueError` that names the option, as soon as the `Options` are created."""
+    """A wrong value raises a `ValueError` that names the option, as soon as the `Options` are created. If the option
+    may be 0, the message says so."""
     wrong: list[Any] = [None, "x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
     wrong += [-1, True] if field.type in ("int", "float") else []
     wrong += [10**5000] if field.type == "int" else []
@@ -122,16 +118,10 @@ def test_wrong_options(field: Field[Any]) -> None:
     for value in wrong:
         with pytest.raises(ValueError, match=rf"{field.name}="):
             Options(**{field.name: value})
-
-
-def test_what_may_be_zero_is_said() -> None:
-    """For an option that may be 0, the error message says so."""
-    for name in MAY_BE_ZERO:
-        wrong: dict[str, Any] = {name: -1}
-        right: dict[str, Any] = {name: 0}
-        with pytest.raises(ValueError, match=rf"{name}=-1.*must be 0 or a positive number below 2\*\*40"):
-            Options(**wrong)
-        assert getattr(Options(**right), name) == 0
+    if field.name in MAY_BE_ZERO:
+        with pytest.raises(ValueError, match=rf"{field.name}=-1.*must be 0 or a positive number below 2\*\*40"):
+            Options(**dict[str, Any]({field.name: -1}))
+        assert getattr(Options(**dict[str, Any]({field.name: 0})), field.name) == 0
 
 
 def test_options_are_frozen_and_named() -> None:
@@ -205,7 +195,8 @@ def test_another_address_on_the_same_directory(tmp_path: Path) -> None:
             with pytest.raises(ValueError, match=rf"{own or 'local'}, not to {other or 'local'}"):
                 ReplicatedDict[Any, Any](path, address=other)
         assert contents(path) == before
-        assert_still_good(path, address=own)
+        with ReplicatedDict[Any, Any](path, address=own) as d:
+            assert d == {"a": 1}
 
 
 def test_all_founders_may_be_given_the_same_list(tmp_path: Path) -> None:

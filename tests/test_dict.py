@@ -9,8 +9,8 @@ import inspect
 import math
 import operator
 import pickle
-import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
@@ -63,21 +63,9 @@ def exact(value: Any) -> Any:
 
 def in_threads(*targets: Callable[[], object]) -> None:
     """Run the targets in parallel, and raise the first exception of any of them."""
-    failed: list[BaseException] = []
-
-    def guarded(target: Callable[[], object]) -> None:
-        try:
-            target()
-        except BaseException as error:  # noqa: BLE001 -- raised again below
-            failed.append(error)
-
-    threads = [threading.Thread(target=guarded, args=(target,)) for target in targets]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
+    with ThreadPoolExecutor(len(targets)) as pool:
+        for running in [pool.submit(target) for target in targets]:
+            running.result()
 
 
 # -- against dict ---------------------------------------------------------------------------------------------------
@@ -174,8 +162,8 @@ def assert_same(d: Dict, model: dict[Any, Any]) -> None:
     assert exact(list(reversed(d))) == exact(list(reversed(model)))
     assert exact(list(reversed(d.items()))) == exact(list(reversed(model.items())))
     assert exact(list(reversed(d.values()))) == exact(list(reversed(model.values())))
-    assert exact(d.snapshot()) == exact(d.copy()) == exact(dict(d)) == exact(model)
-    assert type(d.copy()) is type(d.snapshot()) is dict
+    assert exact(d.snapshot()) == exact(d.copy()) == exact(copy.copy(d)) == exact(dict(d)) == exact(model)
+    assert {type(d.copy()), type(copy.copy(d)), type(d.snapshot())} == {dict}
     assert len(d) == len(d.keys()) == len(d.items()) == len(d.values()) == len(model)
     assert bool(d) is bool(model)
     assert d == model and model == d and (d != model) is False
@@ -294,7 +282,7 @@ def test_set_many_has_the_options_of_set(d: Dict) -> None:
             d.set_many({"x": 2}, **wrong)  # type: ignore[arg-type]
 
 
-def test_an_argument_of_another_library_is_answered_with_ours(d: Dict) -> None:
+def test_an_unknown_option_is_refused_with_the_known_ones(d: Dict) -> None:
     """For `expire=`, `ex=` and the like, the error names `ttl=`. Errors name the public class, not an internal one."""
     wrong: Any = {"expire": 5}
     extra: Any = [5]
@@ -421,15 +409,6 @@ def test_many_keys_go_in_order(tmp_path: Path) -> None:
         assert d.delete_many(range(200)) == 100 and d.revision == before + 9
 
 
-def test_copies_are_plain_dicts(d: Dict) -> None:
-    """`copy.copy` returns a plain dict, as `copy` does, and not a second object for the same node."""
-    d["a"] = [1]
-    for made in (copy.copy(d), d.copy()):
-        assert type(made) is dict and made == {"a": [1]}
-        made["b"] = 1
-    assert "b" not in d
-
-
 def test_what_belongs_to_a_node_cannot_be_copied(d: Dict) -> None:
     """A running node can't be pickled or deep-copied. Its locks, leases, watches and so on can't be copied in any way.
     The error says what to do instead."""
@@ -489,11 +468,13 @@ def test_not_hashable(d: Dict) -> None:
 
 
 def test_views_show_what_is_there_now(d: Dict) -> None:
-    """A view shows later changes, as with `dict`."""
+    """A view shows later changes, as with `dict`. What isn't a pair is not in `items()`, and raises nothing."""
     keys, values, items = d.keys(), d.values(), d.items()
     d["a"] = 1
     assert (list(keys), list(values), list(items)) == (["a"], [1], [("a", 1)])
     assert "a" in keys and 1 in values and ("a", 1) in items
+    others: list[Any] = [5, None, "ab", "a", (), ("a",), ("a", 1, 2), ["a", 1]]
+    assert not any(other in items for other in others)
     del d["a"]
     assert (len(keys), len(values), len(items)) == (0, 0, 0)
 
@@ -521,14 +502,6 @@ def test_views_are_sets(twins: tuple[Dict, dict[int, int]], other: set[Any]) -> 
         assert view.isdisjoint(other) == expected.isdisjoint(other)
 
 
-def test_views_of_items_hold_pairs_only(d: Dict) -> None:
-    """Anything that isn't a pair is not in `items()`, as with `dict`, and nothing is raised."""
-    d["a"] = 1
-    others: list[Any] = [5, None, "ab", "a", (), ("a",), ("a", 1, 2), ["a", 1]]
-    for other in others:
-        assert (other in d.items()) is (other in {"a": 1}.items())
-
-
 # -- faithful -------------------------------------------------------------------------------------------------------
 
 
@@ -547,7 +520,7 @@ def test_reads_return_fresh_copies(d: Dict) -> None:
     assert found is not None
     for read in (
         value, d["v"], d.get("v"), d.snapshot()["v"], d.copy()["v"], next(iter(d.values())), next(iter(d.items()))[1],
-        d.setdefault("v", None), found.value, d.get("v", linearizable=True), (d | {})["v"],
+        d.setdefault("v", None), found.value, d.get("v", linearizable=True), (d | {})["v"], copy.copy(d)["v"],
     ):  # fmt: skip
         spoil(read)
         assert exact(d["v"]) == exact(kept)
@@ -718,15 +691,8 @@ def test_pop_has_one_timeout() -> None:
 def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
     """With the program's own codec, a write doesn't wait until the node's copy can be read, which would block an event
     loop. It waits for an answer, with its timeout."""
-
-    class Own:
-        def encode(self, value: Any, /) -> bytes:
-            return DEFAULT_CODEC.encode(value)
-
-        def decode(self, data: bytes, /) -> Any:
-            return DEFAULT_CODEC.decode(data)
-
-    operations = operations_of(QUICK, codec=Own(), copied=False)
+    own: Any = SimpleNamespace(encode=DEFAULT_CODEC.encode, decode=lambda data: DEFAULT_CODEC.decode(data))
+    operations = operations_of(QUICK, codec=own, copied=False)
     calls: list[Any] = [
         operations.pop("a", 5.0),
         operations.popitem(5.0),
@@ -781,15 +747,8 @@ def test_iteration_sees_one_moment(d: Dict) -> None:
 
 def test_a_codec_that_gives_no_bytes_is_refused(tmp_path: Path) -> None:
     """The result of the program's codec is checked first, so that it can't harm other writes in its batch."""
-
-    class Text:
-        def encode(self, value: Any, /) -> Any:
-            return str(value)
-
-        def decode(self, data: bytes, /) -> Any:
-            return data
-
-    with ReplicatedDict[Any, Any](tmp_path / "d", codec=Text(), options=QUICK) as d:
+    text: Any = SimpleNamespace(encode=str, decode=bytes)
+    with ReplicatedDict[Any, Any](tmp_path / "d", codec=text, options=QUICK) as d:
         with pytest.raises(EncodingError, match="must return bytes"):
             d["a"] = 1
         assert len(d) == 0

@@ -1,4 +1,5 @@
-"""Keys expire on real nodes, and never early, even if leaders and processes fail (promise 11)."""
+"""Keys expire on real nodes, and never early, even if leaders and processes fail (promise 11). Leases are renewed by
+the node, and their keys end with them."""
 
 from __future__ import annotations
 
@@ -8,19 +9,30 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from replidict import ReadTimeout, ReplicatedDict, TransactionConflict
+from replidict import (
+    ClosedError,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplicatedDict,
+    Transaction,
+    TransactionConflict,
+)
 from replidict.api.internals import let_attach
 from replidict.machine import commands as cmd
+from replidict.node.coordination import HeldLease
+from replidict.node.proposals import Write
 from replidict.node.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
-from tests.clusters import Dict, cluster, host_of, leader_of, node_of, wait_until, wire_of
+from tests.clusters import Dict, cluster, host_of, leader_of, node_of, wait_for_leader, wait_until, wire_of
+from tests.test_lifecycle import in_child
 from tests.test_share_cluster import standing_still
 
 
@@ -46,15 +58,10 @@ def gone_after(d: Dict, key: str, begun: float) -> float:
 
 def ticks(d: Dict) -> list[int]:
     """The times in the `Tick` entries of a node's log."""
-    log = host_of(d).node.engine.log
-    found = []
-    index = log.start.index + 1
-    while index <= log.last_index:
-        for entry in host_of(d).node.call(lambda i=index: log.entries_from(i, 1 << 20)).result():  # type: ignore[misc]
-            if isinstance(tick := cmd.decode(entry.command), cmd.Tick):
-                found.append(tick.milliseconds)
-            index = entry.index + 1
-    return found
+    log = node_of(d).engine.log
+    entries = node_of(d).call_and_wait(lambda: log.entries_from(log.start.index + 1, 1 << 20))
+    assert entries[-1].index == log.last_index
+    return [tick.milliseconds for entry in entries if isinstance(tick := cmd.decode(entry.command), cmd.Tick)]
 
 
 def test_a_key_goes_when_its_time_is_over(nodes: list[Dict]) -> None:
@@ -183,9 +190,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
     with cluster(tmp_path, options=QUICK) as nodes:
         leader = leader_of(nodes)
         others = [node for node in nodes if node is not leader]
-        for node in nodes:  # nobody may stand for election while the leader is cut off
-            state = node_of(node).engine.state
-            state.options = replace(state.options, election_timeout=120.0)
+        wait_for_leader(nodes)  # nobody may stand for election while the leader is cut off
         let_attach(leader)
         with ReplicatedDict[Any, Any](host_of(leader).path, share=True) as attached:
             leader.update(a=1, z=2)
@@ -201,7 +206,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
                     assert d.scan(after="a", limit=1) == [("z", 2)]
                 assert "k" in node_of(leader).machine.items
                 assert all("k" in node for node in others)
-                pytest.fail(f"after k, it is told of a later state: {t['a']}")
+                pytest.fail(f"after k, it has read a later state: {t['a']}")
             _cut(leader, [])
             for node in nodes:
                 wait_until(lambda node=node: "k" not in node_of(node).machine.items, "it is removed")  # type: ignore[misc]
@@ -235,14 +240,19 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
     assert d.get("brief", linearizable=True) is None
 
 
-def test_a_read_asks_again_if_its_leader_is_lost() -> None:
-    """If the leader is lost, so may be the `Tick` that a linearizable read waits for. The read then asks for another
-    index. An entry whose effect readers already see counts as applied."""
+def reads_of_a_follower() -> tuple[Reads, SimpleNamespace, list[Callable[[int | None], None]]]:
+    """Return the reads of a node that has applied entry 7, its state, and the callbacks that wait for a read index."""
     asked: list[Callable[[int | None], None]] = []
     state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
     engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
+    return Reads(engine, lambda: None), state, asked
+
+
+def test_a_read_asks_again_if_its_leader_is_lost() -> None:
+    """If the leader is lost, so may be the `Tick` that a linearizable read waits for. The read then asks for another
+    index. An entry whose effect readers already see counts as applied."""
+    reads, state, asked = reads_of_a_follower()
     released: list[str] = []
-    reads = Reads(engine, lambda: None)
     reads.submit(Read(lambda: released.append("first")))
     reads.step()
     asked.pop()(9)
@@ -261,11 +271,8 @@ def test_a_read_asks_again_if_its_leader_is_lost() -> None:
 def test_what_needs_more_than_keys_waits_for_the_tick() -> None:
     """Expired keys are hidden before they are removed, but the revision and the locks don't change until then. So
     `barrier` and `confirm` wait for the removal. Otherwise a revision from another node could seem to be unknown."""
-    asked: list[Callable[[int | None], None]] = []
-    state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
-    engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
+    reads, state, asked = reads_of_a_follower()
     released: list[str] = []
-    reads = Reads(engine, lambda: None)
     confirm(reads, lambda: state.last_applied < 8, lambda: released.append("a wrong alarm"))
     reads.submit(Read(lambda: released.append("barrier"), applied=True))
     reads.submit(Read(lambda: released.append("get")))
@@ -308,8 +315,7 @@ def test_a_restart_pauses(tmp_path: Path) -> None:
         assert lock.acquire()
         token = d.locks()[0].token
     down = time.monotonic()
-    while time.monotonic() < down + 1.2:
-        time.sleep(0.05)
+    time.sleep(1.2)
     up = time.monotonic()
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         assert "k" in d
@@ -317,3 +323,143 @@ def test_a_restart_pauses(tmp_path: Path) -> None:
         assert gone_after(d, "k", begun) >= 1.0 + (up - down)
         with d.lock("x") as held:
             assert held.token > token
+
+
+# -- leases ------------------------------------------------------------------------------------------------------------
+
+
+def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Granting a lease or taking a lock does not look at unrelated leases."""
+    d, looked_at = nodes[0], set()
+    until: Any = HeldLease.__dict__["until"]
+
+    def counted(lease: HeldLease) -> float:
+        looked_at.add(lease.id)
+        return float(until.fget(lease))
+
+    leases = [d.lease(900) for _ in range(50)]
+    with d.lock("before", ttl=900):
+        d.barrier()
+        monkeypatch.setattr(HeldLease, "until", property(counted))
+        leases.append(d.lease(900))
+        with d.lock("after", ttl=900):
+            pass
+        d._host.node.call(lambda: None).result()
+        assert len(looked_at) < 5
+    for lease in leases:
+        lease.revoke()
+
+
+def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
+    """All leases are renewed by one command, with a `Tick` before it. The revision stays the same."""
+    d = nodes[1]
+    leases = [d.lease(60 + number) for number in range(20)]
+    revision = d.revision
+    node = d._host.node
+
+    def renew() -> None:
+        held = list(node.leases._held.values())
+        assert len(held) == 20
+        node.leases._renew(held, node.engine.clock())
+
+    d.barrier()
+    before = node.engine.state.last_applied
+    node.call(renew).result()
+    wait_until(lambda: not node.leases._renewing, "it is acknowledged")
+    assert node.engine.state.last_applied <= before + 2
+    assert d.revision == revision
+    for lease in leases:
+        lease.revoke()
+
+
+def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
+    """A renewal is sent before all writes that are waiting."""
+    node, renewed = nodes[1]._host.node, list[bool]()
+
+    def submit() -> None:
+        waiting = Write(cmd.EndLeases([0]), 64, lambda: renewed.append(not node.leases._renewing))
+        node.proposals.submit(waiting)
+        node.leases._renew(list(node.leases._held.values()), node.engine.clock())
+
+    with nodes[1].lease(60):
+        node.call(submit).result()
+        wait_until(lambda: renewed == [True], "it is answered first")
+
+
+def test_leaving_a_lease_takes_its_keys_along(nodes: list[Dict]) -> None:
+    """At the end of a `with` block, or with `revoke`, all keys of the lease are removed in one change. Then `check`
+    raises, and writes with the lease are refused as `NotCommitted`. That includes whole transactions, which are not
+    tried again."""
+    d, runs = nodes[0], list[int]()
+    with d.lease() as lease:
+        for number in range(5):
+            d.set(f"leased {number}", number, lease=lease)
+        d.set("leased 0", 0)  # now the key is independent of the lease
+        before = d.revision
+    assert [key for key in d if str(key).startswith("leased")] == ["leased 0"]
+    assert d.revision == before + 1
+    assert lease.lost.is_set()
+    assert lease.remaining == 0
+    with pytest.raises(LeaseLost, match="revoked"):
+        lease.check()
+
+    def write(t: Transaction[Any, Any]) -> None:
+        runs.append(1)
+        t["late"] = 1
+        t.set("leased 1", 1, lease=lease)
+
+    for call in (lambda: d.set("late", 1, lease=lease), lambda: d.transact(write)):
+        with pytest.raises(LeaseLost, match="has ended") as caught:
+            call()
+        assert isinstance(caught.value, NotCommitted)
+    assert "late" not in d and runs == [1]
+    lease.revoke()  # revoking it again does nothing
+
+
+def test_closing_the_dict_gives_leases_back(tmp_path: Path) -> None:
+    """`close` ends the leases of this process at once, whatever their ttl is. Their holders see them as lost."""
+    with cluster(tmp_path, 3) as (one, two, _):
+        lease = one.lease(600)
+        one.set("service", 1, lease=lease)
+        with pytest.raises(LeaseLost, match="closed"), one.lock("x", ttl=600) as held:
+            one.close()
+            assert lease.lost.is_set() and held.lost.is_set()
+        two.barrier()
+        assert "service" not in two and two.locks() == () and two.status().leases == 0
+        with pytest.raises(LeaseLost, match="closed"):
+            lease.check()
+        with pytest.raises(ClosedError):
+            one.lease()
+
+
+def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
+    """`close` ends the leases even if the first command for that fails, because the cluster has closed this node's
+    session."""
+    with ReplicatedDict[str, int](tmp_path / "n") as d:
+        d.set("service", 1, lease=d.lease(600))
+        proposals = d._host.node.proposals
+
+        def lose(write: Write) -> bool:
+            proposals.intercept = None
+            write.error = OutcomeUnknown("the session of this write ended before its answer came")
+            write.done()
+            return True
+
+        proposals.intercept = lose
+    with ReplicatedDict[str, int](tmp_path / "n") as d:
+        assert "service" not in d
+
+
+def test_after_a_fork_leases_are_the_parents(d: Dict) -> None:
+    """A forked child holds none of its parent's leases and locks: `check` raises there, and the parent keeps them."""
+    with d.lease() as lease, d.lock("x") as held:
+
+        def look() -> object:
+            for each in (lease, held):
+                with pytest.raises(LeaseLost, match="forked"):
+                    each.check()
+            return lease.lost.is_set(), held.lost.is_set()
+
+        assert in_child(look) == "(True, True)"
+        lease.check()
+        held.check()

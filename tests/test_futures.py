@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ import pytest
 
 from replidict import ClosedError, ReplicatedDict, StorageError
 from tests.clusters import Dict, free_addresses, wait_until
+from tests.test_share_cluster import standing_still
 
 PATIENCE = 60.0  # seconds
 
@@ -28,8 +28,9 @@ def alone(tmp_path: Path) -> Iterator[Dict]:
 
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
     """Writes get revisions in the order in which one thread submits them, and are readable once their futures are
-    resolved."""
+    resolved. They can't be cancelled, because they may already have been sent."""
     under_way = [alone.submit(number % 10, number) for number in range(3_000)]
+    assert under_way[-1].cancel() is False
     assert [future.result(PATIENCE) for future in under_way] == list(range(1, 3_001))
     assert alone == {number % 10: number for number in range(2_990, 3_000)}
     alone["after"] = 1
@@ -50,18 +51,6 @@ def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> No
     with ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE) as again:
         assert again.get(1999, linearizable=True) == 1999
         assert len(again) == 2_000
-
-
-@contextmanager
-def paused(opened: Dict) -> Iterator[None]:
-    """Block the node's thread, so that no future is resolved."""
-    go_on = threading.Event()
-    done = opened._host.node.call(lambda: go_on.wait(PATIENCE))
-    try:
-        yield
-    finally:
-        go_on.set()
-    assert done.result(PATIENCE)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
@@ -122,7 +111,7 @@ def test_a_callback_may_write_and_wait(alone: Dict) -> None:
         holding.set()
         assert release.wait(PATIENCE)
 
-    with paused(alone):
+    with standing_still(alone):
         alone.submit("a", 1).add_done_callback(write)
         behind = alone.submit("b", 2)
     assert holding.wait(PATIENCE)
@@ -133,27 +122,21 @@ def test_a_callback_may_write_and_wait(alone: Dict) -> None:
     assert behind.result(PATIENCE) == 2
 
 
-def test_a_callback_that_leaves_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
+def test_system_exit_in_a_callback_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
     """`SystemExit` in a callback is logged, and later futures are still resolved."""
-
-    def leave(future: Future[int]) -> None:
-        raise SystemExit
-
-    with paused(alone):
-        alone.submit("a", 1).add_done_callback(leave)
+    with standing_still(alone):
+        alone.submit("a", 1).add_done_callback(lambda _: sys.exit())
         behind = alone.submit("b", 2)
     assert behind.result(PATIENCE) == 2
     wait_until(lambda: "a callback of a future failed" in caplog.text, "it is logged")
 
 
-def test_a_callback_may_close_the_dict(tmp_path: Path) -> None:
+def test_a_callback_may_close_the_dict(alone: Dict) -> None:
     """A callback can close the dict: `close` does not wait for that callback."""
-    opened = ReplicatedDict[str, int](tmp_path / "n", timeout=PATIENCE)
-    opened.submit("a", 1).add_done_callback(lambda future: opened.close())
-    wait_until(lambda: opened.status().role == "stopped", "it is closed")
+    alone.submit("a", 1).add_done_callback(lambda future: alone.close())
+    wait_until(lambda: alone.status().role == "stopped", "it is closed")
     with pytest.raises(ClosedError):
-        opened["a"]
-    opened.close()
+        alone["a"]
 
 
 def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -164,13 +147,6 @@ def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytes
         d.submit("b", 2)
         wait_until(lambda: "nobody asked for its result" in caplog.text, "it is logged")
         assert caplog.text.count("nobody asked for its result") == 1
-
-
-def test_it_cannot_be_cancelled(alone: Dict) -> None:
-    """`cancel` returns False, because the write may already have been sent."""
-    future = alone.submit("a", 1)
-    assert future.cancel() is False
-    assert future.result(PATIENCE) == 1
 
 
 def test_failures_do_not_share_a_traceback(alone: Dict) -> None:

@@ -6,7 +6,7 @@ import errno
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -22,23 +22,17 @@ from replidict.storage.offline import inspect
 from tests.storage_support import Rig, format_of, image, in_memory, put, raised
 from tests.test_large_values import odd
 
-
-def in_turn(*errors: Callable[[], BaseException]) -> Callable[[], BaseException]:
-    """Return a function that returns these errors in turn."""
-    turns = cycle(errors)
-    return lambda: next(turns)()
-
-
-ERRORS: dict[str, Callable[[], BaseException]] = {
-    "no memory": MemoryError,
-    "others": in_turn(
+ERRORS: dict[str, list[Callable[[], BaseException]]] = {
+    "no memory": [MemoryError],
+    "others": [
         lambda: sqlite3.OperationalError("disk I/O error"),
         lambda: OverflowError("BLOB longer than INT_MAX bytes"),
         lambda: OSError(errno.ENOSPC, "No space left on device"),
         RecursionError,
-    ),
-    "Ctrl-C or exit": in_turn(KeyboardInterrupt, lambda: SystemExit("bad")),
+    ],
+    "Ctrl-C or exit": [KeyboardInterrupt, lambda: SystemExit("bad")],
 }
+"""The errors of each kind, which the statements raise in turn."""
 WHEN = ("before", "after", "rolled back")
 """When the statement fails: before it is executed, after it, or after SQLite has rolled back the transaction, as it
 does if memory runs out."""
@@ -86,10 +80,10 @@ class Interrupted:
         return getattr(self._connection, name)
 
 
-def cases(kind: str, statements: int) -> Iterator[tuple[int, str]]:
-    """Yield each statement's number with a time from `WHEN`: with all of them for `MemoryError`, otherwise with one."""
-    for number in range(1, statements + 1):
-        yield from ((number, when) for when in (WHEN if kind == "no memory" else [WHEN[number % 3]]))
+def cases(kind: str, statements: int) -> Iterator[tuple[int, Callable[[], BaseException], str]]:
+    """Yield each statement's number, its error, and a time from `WHEN`: all times for `MemoryError`, otherwise one."""
+    for number, error in zip(range(1, statements + 1), cycle(ERRORS[kind])):
+        yield from ((number, error, when) for when in (WHEN if kind == "no memory" else [WHEN[number % 3]]))
 
 
 @contextmanager
@@ -146,14 +140,10 @@ def statements(path: Path) -> int:
 
 def after(path: Path) -> dict[Any, Any]:
     """Check that `inspect` finds no damage, open the file, and return its content."""
-    found = inspect(path)
-    assert found.damage is None
-    rig = Rig(path)
-    try:
+    assert inspect(path).damage is None
+    with closing(Rig(path)) as rig:
         assert not odd(rig), "nothing is left over"
         return rig.content()
-    finally:
-        rig.close()
 
 
 @pytest.mark.parametrize("kind", ERRORS)
@@ -163,17 +153,16 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
     moment."""
     total = statements(base / "whole")
     assert total > 60
-    for number, when in cases(kind, total):
+    for number, make_error, when in cases(kind, total):
         path = base / str(number)
         acknowledged: dict[str, Any] = {}
         with small_steps():
             rig, connection = opened(path)
-            connection.arm(number, ERRORS[kind], when)
-            told = True
+            connection.arm(number, make_error, when)
             try:
                 work(rig, acknowledged)
             except (StorageError, KeyboardInterrupt, SystemExit) as error:
-                told = isinstance(error, StorageError)
+                assert isinstance(error, StorageError) or kind == "Ctrl-C or exit"  # noqa: PT017 -- `close` may fail instead
                 with pytest.raises(StorageError, match=r"has stopped|damaged"):
                     rig.store.commit()
                 with pytest.raises(StorageError, match=r"has stopped|damaged"):
@@ -184,7 +173,6 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
             except (KeyboardInterrupt, SystemExit):
                 rig.close_files()
             assert connection.struck is not None
-            assert told or kind == "Ctrl-C or exit"
         for left in (path, *killed):
             found = after(left)
             missing = {key: found.get(key) for key, value in acknowledged.items() if found.get(key) != value}
@@ -221,11 +209,11 @@ def test_an_error_at_any_statement_of_an_install(base: Path, kind: str) -> None:
     taken = snapshot.create(source.store.uri, base / "snapshot")
     source.close()
     new = {f"new{number}": number for number in range(30)}
-    for number, when in cases(kind, 25):
+    for number, make_error, when in cases(kind, 25):
         path = base / "node"
         rig, connection = opened(path)
         rig.put("old", 1)
-        connection.arm(number, ERRORS[kind], when)
+        connection.arm(number, make_error, when)
         try:
             rig.store.install(f"{taken.path.as_uri()}?mode=ro")
         except (StorageError, KeyboardInterrupt, SystemExit):

@@ -27,6 +27,12 @@ from tests.line_interrupts import interrupted
 PATIENCE = 60
 
 
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=PATIENCE) as opened:
+        yield opened
+
+
 def run(program: str, *arguments: object, seconds: float = 100) -> str:
     """Run a program and return its output. If it hangs, the error shows the stacks of all its threads."""
     begin = f"import faulthandler; faulthandler.dump_traceback_later({seconds - 20}, exit=True)\n"
@@ -230,23 +236,21 @@ def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path) -> None:
         assert in_the_nodes_thread(d, lambda: d.status().is_leader) is False
 
 
-def test_the_nodes_own_thread_may_read_and_submit(tmp_path: Path) -> None:
+def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
     """In the node's own thread, plain reads work, and so does `submit`."""
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        d.update({"k": 1, "l": 2})
-        reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
-        assert in_the_nodes_thread(d, reads) == (1, 2, ["k", "l"], {"k": 1, "l": 2}, None, 2)
-        future = in_the_nodes_thread(d, lambda: d.submit("m", 3))
-        assert isinstance(future, Future) and future.result(PATIENCE) == d.revision
-        assert d["m"] == 3
+    d.update({"k": 1, "l": 2})
+    reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
+    assert in_the_nodes_thread(d, reads) == (1, 2, ["k", "l"], {"k": 1, "l": 2}, None, 2)
+    future = in_the_nodes_thread(d, lambda: d.submit("m", 3))
+    assert isinstance(future, Future) and future.result(PATIENCE) == d.revision
+    assert d["m"] == 3
 
 
-def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(tmp_path: Path) -> None:
+def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(d: Dict) -> None:
     """The node's own thread can read a page of keys while another thread is sorting them."""
-    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
-        d.update({"b": 2, "a": 1})
-        with multi_key_reads._filling:
-            assert in_the_nodes_thread(d, lambda: d.scan()) == [("a", 1), ("b", 2)]
+    d.update({"b": 2, "a": 1})
+    with multi_key_reads._filling:
+        assert in_the_nodes_thread(d, lambda: d.scan()) == [("a", 1), ("b", 2)]
 
 
 # -- logging --------------------------------------------------------------------------------------------------------
@@ -370,29 +374,27 @@ def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     workers.join()
 
 
-def test_a_node_does_not_wait_for_a_logging_handler(tmp_path: Path) -> None:
+def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
     """While a handler blocks, the node goes on. Its records are handled later, with the original time and thread. So a
     handler can store log records in the dict."""
     let_go = threading.Event()
     kept: dict[str, logging.LogRecord] = {}
 
-    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=PATIENCE) as d:
+    def keep(record: logging.LogRecord) -> None:
+        assert let_go.wait(PATIENCE)
+        d["log", record.getMessage()] = record.levelname
+        kept[record.getMessage()] = record
 
-        def keep(record: logging.LogRecord) -> None:
-            assert let_go.wait(PATIENCE)
-            d["log", record.getMessage()] = record.levelname
-            kept[record.getMessage()] = record
-
-        with handled_by(keep):
-            own = logging_thread.Logger("replidict.node.local_node")
-            before = time.time()
-            d._host.node.call(lambda: own.info("a line of %s", "the node")).result(PATIENCE)
-            d["k"] = 1
-            after = time.time()
-            let_go.set()
-            logging.getLogger("replidict").warning("a line of the program")
-            wait_until(lambda: "a line of the node" in kept, "it is written")
-        assert d["log", "a line of the node"] == "INFO" and d["log", "a line of the program"] == "WARNING"
+    with handled_by(keep):
+        own = logging_thread.Logger("replidict.node.local_node")
+        before = time.time()
+        d._host.node.call(lambda: own.info("a line of %s", "the node")).result(PATIENCE)
+        d["k"] = 1
+        after = time.time()
+        let_go.set()
+        logging.getLogger("replidict").warning("a line of the program")
+        wait_until(lambda: "a line of the node" in kept, "it is written")
+    assert d["log", "a line of the node"] == "INFO" and d["log", "a line of the program"] == "WARNING"
     record = kept["a line of the node"]
     assert before <= record.created <= after
     assert (record.threadName, record.funcName) == ("replidict local", "<lambda>")
@@ -402,27 +404,18 @@ def test_a_node_does_not_wait_for_a_logging_handler(tmp_path: Path) -> None:
 # -- futures --------------------------------------------------------------------------------------------------------
 
 
-def test_a_callback_may_wait_for_another_future(tmp_path: Path) -> None:
+def test_a_callback_may_wait_for_another_future(d: Dict) -> None:
     """A callback can wait for another future of the same dict."""
-    with ReplicatedDict[str, int](tmp_path / "d", timeout=PATIENCE) as d:
-        found: list[int] = []
-        done = threading.Event()
-
-        def wait_for_another(_: object) -> None:
-            found.append(d.submit("b", 2).result())
-            done.set()
-
-        d.submit("a", 1).add_done_callback(wait_for_another)
-        assert done.wait(PATIENCE)
-        assert found == [2]
+    found: list[int] = []
+    d.submit("a", 1).add_done_callback(lambda _: found.append(d.submit("b", 2).result()))
+    wait_until(lambda: found == [2], "the callback has the result")
 
 
-def test_close_does_not_wait_for_ever_for_a_callback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """`close` returns even if a callback waits for a lock that the closing thread holds."""
     monkeypatch.setattr(futures, "CALLBACKS_WITHIN", 0.1)
     lock = threading.Lock()
     waiting = threading.Event()
-    d = ReplicatedDict[str, int](tmp_path / "d")
 
     def wait(_: object) -> None:
         waiting.set()

@@ -56,7 +56,7 @@ def waiters(d: Dict, name: str) -> int:
     return max((each.waiters for each in d.locks() if each.name == name), default=0)
 
 
-def test_whoever_is_interrupted_anywhere_leaves_no_lock_behind(tmp_path: Path) -> None:
+def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
     """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards.
     The lease is still in use for another lock."""
     with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d, d.lock("another"):
@@ -67,9 +67,7 @@ def test_whoever_is_interrupted_anywhere_leaves_no_lock_behind(tmp_path: Path) -
 
         points = 0
         while interrupted(points, work):
-            wait_until(
-                lambda: [each.name for each in d.locks()] == ["another"], f"nobody holds it, after line {points}"
-            )
+            wait_until(lambda: [each.name for each in d.locks()] == ["another"], f"it is free, after line {points}")
             points += 1
         assert points > 50
 
@@ -80,21 +78,20 @@ def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
         pickle.dumps(held.lost)
 
 
-def test_two_releases_of_one_grant(tmp_path: Path) -> None:
+def test_two_releases_of_one_grant(d: Dict) -> None:
     """If a lock is released twice, at the same time or one after the other, or by a signal handler at any line of the
     first release, each release succeeds."""
-    with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d:
-        point, reached = 0, True
-        while reached:
-            lock = d.lock("report")
-            lock.acquire()
-            held = lock.held
-            assert held is not None
-            reached = interrupted(point, partial(give_back, held, 10), partial(give_back, held, 10))
-            assert d.locks() == ()
-            give_back(held, 10)
-            point += 1
-        assert point > 10
+    point, reached = 0, True
+    while reached:
+        lock = d.lock("report")
+        lock.acquire()
+        held = lock.held
+        assert held is not None
+        reached = interrupted(point, partial(give_back, held, 10), partial(give_back, held, 10))
+        assert d.locks() == ()
+        give_back(held, 10)
+        point += 1
+    assert point > 10
 
 
 def test_first_come_first_served(nodes: list[Dict]) -> None:
@@ -121,7 +118,7 @@ def test_first_come_first_served(nodes: list[Dict]) -> None:
     assert nodes[0].status().applied_index - before <= 10 + 2  # ten releases: no waiter had to ask again
 
 
-def test_a_lock_has_a_face(d: Dict) -> None:
+def test_locks_lists_the_holder(d: Dict) -> None:
     """`locks` lists each lock with its name, holder, info, token, time and waiters. `locked`, `held` and `repr` agree
     with it."""
     lock = d.lock("face", info="nightly")
@@ -281,10 +278,10 @@ def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
     """`break_lock` takes the lock from the holder with this token, and only from that one. The holder's callbacks run
     once, in a thread that may use the dict, and its `with` block ends with `LockLost`."""
     one, two = nodes[0], nodes[1]
-    told: list[int] = []
+    called: list[int] = []
     ran = threading.Event()
     with pytest.raises(LockLost, match="break_lock"), one.lock("broken") as held:
-        held.on_lost(lambda: told.append(one.set("told", 1)))
+        held.on_lost(lambda: called.append(one.set("called", 1)))
         held.on_lost(ran.set)
         held.on_lost(lambda: 1 / 0)
         assert not two.break_lock("broken", token=held.token + 1)
@@ -296,7 +293,7 @@ def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
             with pytest.raises(LockLost):
                 held.check()
     assert ran.wait(60)
-    assert len(told) == 1
+    assert len(called) == 1
     late = threading.Event()
     held.on_lost(late.set)  # called at once, because the lock is lost already
     assert late.wait(60)
@@ -319,28 +316,28 @@ def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
         pass
 
 
-def test_a_lost_lock_is_told_without_the_cluster() -> None:
+def test_a_lost_lock_is_reported_without_the_cluster() -> None:
     """A holder that is cut off from all other nodes learns that its lock is lost: `lost` is set, callbacks run, and
     `check` and `release` raise."""
-    told = threading.Event()
+    called = threading.Event()
     with Cluster(3) as c, pytest.raises(LockLost), c[0].lock("cut", ttl=10) as held:
-        held.on_lost(told.set)
+        held.on_lost(called.set)
         c.partition({0}, {1, 2})
         c.clock.advance(9)
         assert held.lost.is_set()
-        assert told.wait(60)
+        assert called.wait(60)
         with pytest.raises(LockLost):
             held.check()
 
 
-def test_a_lost_lock_is_told_while_the_node_stands_still(d: Dict) -> None:
+def test_a_lost_lock_is_reported_while_the_node_stands_still(d: Dict) -> None:
     """The holder learns that its lock is lost even while the node's thread is blocked by a slow disk."""
-    told = threading.Event()
+    called = threading.Event()
     with pytest.raises(LockLost), d.lock("still", ttl=1) as held:
-        held.on_lost(told.set)
+        held.on_lost(called.set)
         with standing_still(d):
             assert held.lost.wait(60)
-            assert told.wait(60)
+            assert called.wait(60)
 
 
 def test_holders_are_read_while_the_node_stands_still(d: Dict) -> None:
@@ -386,26 +383,26 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
     wait_until(lambda: nodes[0].leader("boss") is None, "nobody leads")
 
 
-def test_work_that_goes_on_is_told_that_its_lock_is_released(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
     threads and for coroutines."""
     monkeypatch.setattr(d, "_timeout", 0.1)
-    told, leads = threading.Event(), threading.Event()
+    called, leads = threading.Event(), threading.Event()
     led: list[Held] = []
 
     def work(held: Held) -> None:
         led.append(held)
-        held.on_lost(told.set)
+        held.on_lost(called.set)
         leads.set()
-        assert told.wait(60)
+        assert called.wait(60)
 
     async def coroutine(held: Held) -> None:
         try:
             leads.set()
-            held.on_lost(told.set)
+            held.on_lost(called.set)
             await asyncio.Event().wait()
         finally:
-            assert await asyncio.to_thread(told.wait, 60)
+            assert await asyncio.to_thread(called.wait, 60)
 
     async def main() -> None:
         async with d.aio.run_as_leader("boss", coroutine) as candidate:
@@ -419,7 +416,7 @@ def test_work_that_goes_on_is_told_that_its_lock_is_released(d: Dict, monkeypatc
     assert candidate.error is None
     with pytest.raises(LockLost, match="this candidate was stopped"):
         led[0].check()
-    told.clear()
+    called.clear()
     leads.clear()
     asyncio.run(main())
 

@@ -16,7 +16,7 @@ from replidict import Lock, ReplicatedDict, Semaphore
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.node.proposals import Write
-from tests.clusters import wait_until
+from tests.clusters import Dict, wait_until
 
 
 class Name(StrEnum):
@@ -43,12 +43,12 @@ ODD: tuple[Any, ...] = (
 
 
 @pytest.fixture
-def d(tmp_path: Path) -> Iterator[ReplicatedDict[Any, Any]]:
+def d(tmp_path: Path) -> Iterator[Dict]:
     with ReplicatedDict[Any, Any](tmp_path / "n", timeout=10) as opened:
         yield opened
 
 
-def calls(d: ReplicatedDict[Any, Any], odd: Any) -> Iterator[Callable[[], object]]:
+def calls(d: Dict, odd: Any) -> Iterator[Callable[[], object]]:
     """Yield public calls in which one argument is `odd`."""
     lock, permits = d.lock("lock"), d.semaphore("permits", 3)
     yield lambda: d.lock(odd).acquire(False)
@@ -91,14 +91,14 @@ def _in_turn(lock: Lock | Semaphore, *arguments: Any) -> None:
         lock.release()
 
 
-async def _acquire(d: ReplicatedDict[Any, Any], odd: Any) -> None:
+async def _acquire(d: Dict, odd: Any) -> None:
     lock = d.aio.lock("lock")
     if await lock.acquire(odd):
         await lock.release()
 
 
 @pytest.mark.filterwarnings("ignore:watch.None. watches the key None")
-def test_no_argument_stops_a_node_or_spoils_its_log(d: ReplicatedDict[Any, Any], tmp_path: Path) -> None:
+def test_no_argument_stops_a_node_or_spoils_its_log(d: Dict, tmp_path: Path) -> None:
     """Whatever the argument is, the call either works or is refused with a short error. The node goes on, and opens
     again."""
     for odd in ODD:
@@ -125,7 +125,7 @@ def test_an_operation_that_nobody_can_read_is_not_sent() -> None:
         Write(cmd.BreakLock(Text("lock"), 1), 64, lambda: None)
 
 
-def test_names_of_enums_and_numbers_for_truth(d: ReplicatedDict[Any, Any]) -> None:
+def test_names_of_enums_and_numbers_for_truth(d: Dict) -> None:
     """`acquire(0)` and names from a `StrEnum` work, because many programs use them."""
     lock, other = d.lock(Name.REPORT), d.lock("report")
     assert lock.acquire(1)  # type: ignore[arg-type]
@@ -137,7 +137,7 @@ def test_names_of_enums_and_numbers_for_truth(d: ReplicatedDict[Any, Any]) -> No
     assert permits.acquire() and permits.acquire() and not permits.acquire(0)  # type: ignore[arg-type]
 
 
-def test_a_timeout_of_zero_tries_once(d: ReplicatedDict[Any, Any]) -> None:
+def test_a_timeout_of_zero_tries_once(d: Dict) -> None:
     """As in `threading`, `acquire(timeout=0)` acquires what is free, and does not wait."""
     lock, permit = d.lock("lock"), d.semaphore("permit", 1)
     assert lock.acquire(timeout=0) and permit.acquire(timeout=0)
@@ -152,7 +152,7 @@ def test_a_timeout_of_zero_tries_once(d: ReplicatedDict[Any, Any]) -> None:
     asyncio.run(main())
 
 
-def test_functions_that_could_not_be_called_are_refused(d: ReplicatedDict[Any, Any]) -> None:
+def test_functions_that_could_not_be_called_are_refused(d: Dict) -> None:
     """A callback that takes the wrong number of arguments is refused when it is registered, not when it is called."""
     too_few: Any = lambda: None  # noqa: E731
     too_many: Any = lambda one, two: None  # noqa: E731
@@ -168,7 +168,7 @@ def test_functions_that_could_not_be_called_are_refused(d: ReplicatedDict[Any, A
     d.on_stop(print)
 
 
-def test_a_coroutine_from_a_plain_function_has_not_run(d: ReplicatedDict[Any, Any]) -> None:
+def test_a_coroutine_from_a_plain_function_has_not_run(d: Dict) -> None:
     """If a function returns a coroutine or a generator, its body has not run. That is an error, and nothing is
     written."""
 
@@ -195,7 +195,7 @@ def test_a_coroutine_from_a_plain_function_has_not_run(d: ReplicatedDict[Any, An
     assert d == {}
 
 
-def test_functions_of_which_a_call_runs_nothing(d: ReplicatedDict[Any, Any]) -> None:
+def test_functions_of_which_a_call_runs_nothing(d: Dict) -> None:
     """Generator functions and coroutine functions are refused as callbacks, because calling one doesn't run its
     body."""
 
@@ -238,7 +238,7 @@ def test_functions_of_which_a_call_runs_nothing(d: ReplicatedDict[Any, Any]) -> 
     assert not d
 
 
-def test_options_are_not_attributes(d: ReplicatedDict[Any, Any]) -> None:
+def test_options_are_not_attributes(d: Dict) -> None:
     """Setting `d.timeout` has no effect, and causes a warning. A subclass may have attributes with the names of
     options."""
 

@@ -17,6 +17,7 @@ from replidict import EncodingError, LockLost, NotCommitted, ReplicatedDict, Tra
 from replidict.aio.async_dict import commit
 from replidict.api.transaction import Commit
 from replidict.testing import Cluster
+from tests.clusters import Dict
 
 
 class Json:
@@ -84,7 +85,7 @@ def test_adding(cluster: Cluster) -> None:
     assert 0 < (d.ttl("brief") or 0) <= 60.1
 
 
-def test_what_other_nodes_were_told_counts(cluster: Cluster) -> None:
+def test_writes_on_other_nodes_count(cluster: Cluster) -> None:
     """Each node decides with everything that was acknowledged on any node before the call, even if it then changes
     nothing."""
     for n in range(60):
@@ -106,8 +107,8 @@ def test_many_add_at_a_time(cluster: Cluster) -> None:
         return [cluster[i % 3].increment("n", timeout=60) for _ in range(25)]
 
     with ThreadPoolExecutor(6) as pool:
-        told = [number for numbers in pool.map(add, range(6)) for number in numbers]
-    assert sorted(told) == list(range(1, 151))
+        sums = [number for numbers in pool.map(add, range(6)) for number in numbers]
+    assert sorted(sums) == list(range(1, 151))
 
 
 def test_what_can_not_be_added(cluster: Cluster) -> None:
@@ -161,9 +162,7 @@ def test_a_fence(cluster: Cluster) -> None:
     assert d["k"] == 2
 
 
-def reading(
-    d: ReplicatedDict[Any, Any], decode: Callable[[bytes], Any], timeout: float = 10.0
-) -> ReplicatedDict[Any, Any]:
+def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> Dict:
     """Return the same dict with a codec that decodes with `decode`."""
     codec = Json()
     codec.decode = decode  # type: ignore[method-assign]
@@ -195,8 +194,6 @@ def test_what_can_not_be_compared(cluster: Cluster) -> None:
     class Odd:
         def __eq__(self, other: object) -> bool:
             raise RuntimeError("no")
-
-        __hash__ = None  # type: ignore[assignment]
 
     d = cluster[0]
     d["k"] = 1

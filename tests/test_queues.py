@@ -20,6 +20,7 @@ from replidict import (
     LeaseLost,
     NotCommitted,
     OutcomeUnknown,
+    Queue,
     ReplicatedDict,
     ReplidictError,
     TransactionConflict,
@@ -31,12 +32,7 @@ from replidict.node.reads import pairs_in_order
 from replidict.node.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.clusters import Dict, cluster, wait_until
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
-    with cluster(tmp_path_factory.mktemp("cluster")) as nodes:
-        yield nodes
+from tests.test_aio import in_a_loop
 
 
 @pytest.fixture(scope="module")
@@ -51,14 +47,20 @@ def d(whole: Dict, request: pytest.FixtureRequest) -> Dict:
     return whole.sub(f"{request.node.name}/")
 
 
+@pytest.fixture
+def jobs(d: Dict) -> Queue[Any]:
+    """A queue with one job, "x"."""
+    found = d.queue("jobs/")
+    found.put("x")
+    return found
+
+
 # -- queues ------------------------------------------------------------------------------------------------------------
 
 
-def test_no_job_is_said_as_queue_says_it(d: Dict) -> None:
+def test_without_a_job_get_raises_empty(jobs: Queue[Any]) -> None:
     """If there is no job, `get` raises `queue.Empty`, at once or after the timeout. Jobs with a delay are not available
     until it is over, whether they were put or given back with it."""
-    jobs = d.queue("jobs/")
-    jobs.put("given back")
     jobs.get().give_back(delay=3600)
     jobs.put("later", delay=3600)
     for arguments in ({"block": False}, {"timeout": 0.01}, {"timeout": 0}):
@@ -74,14 +76,12 @@ def test_no_job_is_said_as_queue_says_it(d: Dict) -> None:
     assert len(jobs) == 2
 
 
-def test_a_job_and_its_result_are_one_command(d: Dict) -> None:
+def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None:
     """If a worker has lost its job, a transaction that finishes the job writes nothing. Otherwise the commit also
     removes the job."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     late = jobs.get()
     del d[next(iter(d))]
-    wait_until(late.lost.is_set, "the loss is told")
+    wait_until(late.lost.is_set, "the job is lost")
     with pytest.raises(LeaseLost, match="job 1 no longer belongs to this worker"), d.transaction() as t:
         t["result"] = 1
         late.done(t)
@@ -94,32 +94,26 @@ def test_a_job_and_its_result_are_one_command(d: Dict) -> None:
     job.done()  # finishing it again does nothing
 
 
-def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict) -> None:
+def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict, jobs: Queue[Any]) -> None:
     """A job is finished if and only if its transaction is committed, even if the transaction's block is the outer one,
     or its conflict is caught in the job's block."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     with d.transaction() as t, jobs.get() as job:
         t["result"] = job.value
         job.done(t)
     assert dict(d) == {"result": "x"}
     jobs.put("y")
-    with jobs.get() as job:
-        try:
-            with d.transaction() as t:
-                t["result"] += job.value
-                d["result"] = "changed meanwhile"
-                job.done(t)
-        except TransactionConflict:
-            pass
+    with jobs.get() as job, pytest.raises(TransactionConflict), d.transaction() as t:
+        t["result"] += job.value
+        d["result"] = "changed meanwhile"
+        job.done(t)
     assert jobs.get(timeout=60).attempts == 2 and d["result"] == "changed meanwhile"
 
 
 @pytest.mark.parametrize("error", [TransactionConflict, ZeroDivisionError])
-def test_a_job_is_given_back_when_the_transaction_around_it_fails(d: Dict, error: type[Exception]) -> None:
+def test_a_job_is_given_back_when_the_transaction_around_it_fails(
+    d: Dict, jobs: Queue[Any], error: type[Exception]
+) -> None:
     """The job is free again at once, although the program still refers to it."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     with pytest.raises(error), d.transaction() as t:
         with jobs.get() as job:
             t["count"] = t.get("count", 0) + 1
@@ -128,7 +122,8 @@ def test_a_job_is_given_back_when_the_transaction_around_it_fails(d: Dict, error
     assert jobs.get(block=False).attempts == 2 and job.number == 1
 
 
-def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+@in_a_loop
+async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """The job is free again, although the program keeps the cancelled task, whose traceback refers to the job."""
     jobs = d.aio.queue("jobs/")
 
@@ -136,25 +131,20 @@ def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: 
         async with d.aio.transaction() as t, jobs.get() as job:
             job.done(t)
 
-    async def cancel() -> None:
-        await jobs.put("x")
-        task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
-        monkeypatch.setattr(
-            d._host.node.proposals,
-            "intercept",
-            lambda write: type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel)),
-        )
-        await asyncio.wait([task])
-        assert (await jobs.get(block=False)).attempts == 2 and task.cancelled()
-
-    asyncio.run(cancel())
+    await jobs.put("x")
+    task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
+    monkeypatch.setattr(
+        d._host.node.proposals,
+        "intercept",
+        lambda write: type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel)),
+    )
+    await asyncio.wait([task])
+    assert (await jobs.get(block=False)).attempts == 2 and task.cancelled()
 
 
-def test_a_job_ends_once(d: Dict) -> None:
+def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
     """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
     neither. Repeating the same call does nothing."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     with jobs.get() as job:
         job.give_back()
         job.give_back()
@@ -175,12 +165,10 @@ def test_a_job_ends_once(d: Dict) -> None:
     assert len(jobs) == 1
 
 
-def test_a_job_that_was_lost_unnoticed_is_not_given_back(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the cluster has already given the job to another worker, `give_back` raises `LeaseLost`, and so does every
     later call."""
-    jobs, write = d.queue("jobs/"), calls.write
-    jobs.put("x")
-    job = jobs.get()
+    job, write = jobs.get(), calls.write
 
     def write_too_late(node: Any, *arguments: Any) -> Any:
         write(node, cmd.EndLeases([job._request.lease.id]), 16, 60)
@@ -199,14 +187,12 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(d: Dict, monkeypatch: p
 @pytest.mark.parametrize("second", ["done", "give_back"])
 @pytest.mark.parametrize("first", ["done", "give_back"])
 def test_the_end_of_a_job_can_be_repeated(
-    d: Dict, monkeypatch: pytest.MonkeyPatch, first: str, second: str, late: bool
+    jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch, first: str, second: str, late: bool
 ) -> None:
     """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
     The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
     after the second call has begun."""
-    jobs, write, unanswered = d.queue("jobs/"), calls.write, list[Any]()
-    jobs.put("x")
-    job = jobs.get()
+    job, write, unanswered = jobs.get(), calls.write, list[Any]()
 
     def write_without_answer(*arguments: Any) -> None:
         unanswered.append(arguments)
@@ -228,10 +214,8 @@ def test_the_end_of_a_job_can_be_repeated(
     assert len(jobs) == (first == "give_back")
 
 
-def test_a_job_that_may_have_been_given_back_is_not_removed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the outcome of `give_back` is unknown, the end of the `with` block gives the job back, too."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     with jobs.get() as job, monkeypatch.context() as patched:
         patched.setattr(calls, "write", Mock(side_effect=OutcomeUnknown("no majority")))
         with pytest.raises(OutcomeUnknown):
@@ -258,21 +242,17 @@ def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
     assert seen == [1] * 20
 
 
-def test_a_job_that_could_not_be_removed_is_given_back(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If a job can't be removed at the end of its block, it is given back. Otherwise its worker, which still refers to
     it, could wait for a job that it holds itself."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     with monkeypatch.context() as patch, pytest.raises(NotCommitted), jobs.get() as job:
         patch.setattr(type(job), "done", Mock(side_effect=NotCommitted("no majority")))
     with jobs.get(timeout=60) as again:
         assert (again.number, again.attempts) == (job.number, 2)
 
 
-def test_a_job_that_goes_from_thread_to_thread(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_job_that_goes_from_thread_to_thread(d: Dict, jobs: Queue[Any]) -> None:
     """If a job passes from one thread to another, its current holder learns that its key was removed."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
     first = jobs.get()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(jobs.get)
@@ -315,17 +295,14 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
         assert job.value == "imported"
 
 
-def test_a_job_that_nobody_refers_to_is_given_back(d: Dict) -> None:
+def test_a_job_that_nobody_refers_to_is_given_back(jobs: Queue[Any]) -> None:
     """If a worker drops a job without calling `done`, the job is given back."""
-    jobs = d.queue("jobs/")
-    jobs.put("x")
-    job = jobs.get()
-    del job
+    jobs.get()
     gc.collect()
     assert jobs.get(timeout=60).attempts == 2
 
 
-def test_without_a_majority_a_worker_hears_why() -> None:
+def test_without_a_majority_get_raises_not_committed() -> None:
     """Without a majority, `get` raises `NotCommitted`: `queue.Empty` would mean that there is nothing to do."""
     with Cluster(3) as nodes:
         nodes[0].queue("jobs/").put("x")
@@ -356,21 +333,21 @@ def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
 # -- streams -----------------------------------------------------------------------------------------------------------
 
 
-def test_followers_on_all_nodes_see_each_entry_once(nodes: list[Dict]) -> None:
+def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
     """Concurrent appends leave no gap in the numbers. A follower can begin after any entry, and gets all later ones in
     order."""
     count = 40
-    with ThreadPoolExecutor(8) as pool:
+    with cluster(tmp_path) as nodes, ThreadPoolExecutor(8) as pool:
         numbers = pool.map(lambda n: nodes[n % 3].stream("audit/").append(n), range(count))
         for node, after in zip(nodes, (0, 7, 20), strict=True):
             with node.stream("audit/").follow(after) as entries:
                 assert [next(entries).number for _ in range(after, count)] == [*range(after + 1, count + 1)]
                 assert entries.next(timeout=0) is None
         assert sorted(numbers) == [*range(1, count + 1)]
-    stream = nodes[0].stream("audit/")
-    assert sorted(entry.value for entry in stream.read()) == [*range(count)]
-    assert [entry.number for entry in stream.read(after=5, limit=3)] == [6, 7, 8]
-    assert (stream.last, len(stream)) == (count, count)
+        stream = nodes[0].stream("audit/")
+        assert sorted(entry.value for entry in stream.read()) == [*range(count)]
+        assert [entry.number for entry in stream.read(after=5, limit=3)] == [6, 7, 8]
+        assert (stream.last, len(stream)) == (count, count)
 
 
 def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -392,10 +369,10 @@ def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, mon
     assert taken == [(1, "a"), (2, "b"), None]
     stream.append("c")
     assert woken.wait(10)
-    reader.close()
+    reader.cursor.close()
 
 
-def test_who_is_too_slow_is_told(d: Dict) -> None:
+def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
     """`HistoryLost` says from where a slow follower can go on. It is also raised for a follower that wants to begin
     after an entry that the stream never had."""
     stream = d.stream("s/", keep=2)
@@ -505,39 +482,36 @@ def test_entries_that_are_imported_later(d: Dict) -> None:
 # -- coroutines --------------------------------------------------------------------------------------------------------
 
 
-def test_coroutines_have_the_same(d: Dict) -> None:
+@in_a_loop
+async def test_coroutines_have_the_same(d: Dict) -> None:
     """Queues, streams and `job.done` in transactions work for coroutines, too. A cancelled `get` takes no job."""
-
-    async def main() -> None:
-        a = d.aio
-        jobs, stream = a.queue("jobs/"), a.stream("s/", keep=10)
-        waiting = asyncio.ensure_future(jobs.get())
-        await asyncio.sleep(0)
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
+    a = d.aio
+    jobs, stream = a.queue("jobs/"), a.stream("s/", keep=10)
+    waiting = asyncio.ensure_future(jobs.get())
+    await asyncio.sleep(0)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
+    async with jobs.get(timeout=60) as job:
+        assert job.value == "a"
+    job = await jobs.get(timeout=60)
+    async with a.transaction() as t:
+        t["result"] = job.value
+        job.done(t)
+    with pytest.raises(ZeroDivisionError):
         async with jobs.get(timeout=60) as job:
-            assert job.value == "a"
-        job = await jobs.get(timeout=60)
-        async with a.transaction() as t:
-            t["result"] = job.value
-            job.done(t)
-        with pytest.raises(ZeroDivisionError):
-            async with jobs.get(timeout=60) as job:
-                raise ZeroDivisionError
-        job = await jobs.get(timeout=60)
-        assert (job.value, job.attempts) == ("c", 2)
-        await job.give_back()
-        await (await jobs.get(timeout=60)).done()
-        assert len(jobs) == 0 and a["result"] == "b"
-        with pytest.raises(queue.Empty):
-            await jobs.get(block=False)
-        async with stream.follow() as entries:
-            await stream.append("x")
-            async for entry in entries:
-                assert entry == (1, "x")
-                break
-            assert await entries.next(timeout=0) is None
-
-    asyncio.run(main())
+            raise ZeroDivisionError
+    job = await jobs.get(timeout=60)
+    assert (job.value, job.attempts) == ("c", 2)
+    await job.give_back()
+    await (await jobs.get(timeout=60)).done()
+    assert len(jobs) == 0 and a["result"] == "b"
+    with pytest.raises(queue.Empty):
+        await jobs.get(block=False)
+    async with stream.follow() as entries:
+        await stream.append("x")
+        async for entry in entries:
+            assert entry == (1, "x")
+            break
+        assert await entries.next(timeout=0) is None

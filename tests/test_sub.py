@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from replidict import ReplicatedDict, ReplidictError, TransactionConflict
 from tests.clusters import Dict
+from tests.test_transactions import CALLS, Model, outcome
 
 
 @pytest.fixture(scope="module")
@@ -30,36 +31,18 @@ def d(whole: Dict) -> Dict:
 
 
 KEYS = st.sampled_from(["a", "b", "c/d", "", "\U0010ffff"])
-Call = Callable[[Any], object]
-CALLS: dict[str, Callable[[str, int], Call]] = {
-    "set": lambda key, value: lambda m: m.__setitem__(key, value),
-    "get": lambda key, value: lambda m: m.get(key, value),
-    "del": lambda key, value: lambda m: m.__delitem__(key),
-    "pop": lambda key, value: lambda m: m.pop(key),
-    "popitem": lambda key, value: lambda m: m.popitem(),
-    "setdefault": lambda key, value: lambda m: m.setdefault(key, value),
-    "update": lambda key, value: lambda m: m.update({key: value, "b": value}),
-    "clear": lambda key, value: lambda m: m.clear(),
-    "in": lambda key, value: lambda m: (key in m, value in m, len(m), list(reversed(m))),
-}
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(calls=st.lists(st.tuples(st.sampled_from(sorted(CALLS)), KEYS, st.integers(0, 9)), max_size=12))
 def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) -> None:
     """Results, errors and order are those of a dict, and keys without the prefix are never changed."""
     whole.clear()
     others = {"u": 0, "u0": 0, 5: 0}
     whole.update(others)
-    under, model = whole.sub("u/"), dict[str, int]()
-    for name, key, value in calls:
-        outcomes = []
-        for each in (under, model):
-            try:
-                outcomes.append(CALLS[name](key, value)(each))
-            except KeyError as error:
-                outcomes.append((KeyError, error.args))
-        assert outcomes[0] == outcomes[1], (name, key, value)
+    under, model = whole.sub("u/"), Model()
+    for call in calls:
+        assert outcome(under, *call) == outcome(model, *call), call
         assert list(under.items()) == list(model.items())
     assert whole.snapshot() == others | {f"u/{key}": value for key, value in model.items()}
 

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -43,6 +44,13 @@ def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
     with alone(tmp_path / "d", request.param, options=QUICK) as opened:
         opened.update({"a": 1, "b": 2})
         yield opened
+
+
+def transact(face: str, d: Dict, body: Callable[[T], Any], timeout: float) -> Any:
+    """Call `transact` of the interface for "threads" or for "coroutines"."""
+    if face == "threads":
+        return d.transact(body, timeout=timeout)
+    return asyncio.run(d.aio.transact(body, timeout=timeout))
 
 
 def entries(d: Dict) -> int:
@@ -143,16 +151,12 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
     ]  # fmt: skip
     firsts: list[Callable[[T], object]] = [lambda t: t["a"], len]
     for first, second in itertools.product(firsts, reads):
-        reached = False
         with pytest.raises(TransactionConflict), d.transaction() as t:
             first(t)
             d["a"] = d["a"] + 1
-            try:
+            with suppress(Exception):
                 second(t)
-            except Exception:  # noqa: BLE001 -- what a careless body does
-                reached = True
-            reached = True
-        assert not reached
+            pytest.fail("the body went on")
 
 
 def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +194,7 @@ def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
     assert "c" not in d
 
 
-def test_what_was_gone_through_stays_as_it_was(d: Dict) -> None:
+def test_iteration_fixes_the_snapshot(d: Dict) -> None:
     """A body that has iterated over the dict continues to see it as it was then."""
     with d.transaction() as t:
         assert list(t) == ["a", "b"]
@@ -250,9 +254,7 @@ def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
                 ran.set()
                 return body(t)
 
-            if face == "threads":
-                return cluster[behind].transact(noted, timeout=timeout)
-            return asyncio.run(cluster[behind].aio.transact(noted, timeout=timeout))
+            return transact(face, cluster[behind], noted, timeout)
 
         def withdraw(t: T) -> int:
             t["account"] -= 10
@@ -289,7 +291,7 @@ def test_a_closed_dict_runs_no_body(d: Dict) -> None:
         d.scan()
 
 
-def test_it_is_bounded(d: Dict) -> None:
+def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
     """`attempts` limits the number of calls, and `timeout` their total time. The error names the limit that was
     reached, and the keys."""
     runs: list[int] = []
@@ -326,14 +328,11 @@ def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeyp
         t["b"] = 0
 
     with pytest.raises(TransactionConflict, match=r"in all 2 attempts within 60 s, and nothing was written"):
-        if face == "threads":
-            d.transact(body, timeout=60)
-        else:
-            asyncio.run(d.aio.transact(body, timeout=60))
+        transact(face, d, body, 60)
     assert d["b"] == 2
 
 
-def test_who_only_reads_sends_nothing(d: Dict) -> None:
+def test_a_transaction_that_only_reads_sends_nothing(d: Dict) -> None:
     """A transaction without writes makes no log entry. Its `revision` is the one that it has read."""
     before = entries(d)
     with d.transaction() as t:
@@ -356,11 +355,8 @@ def test_what_is_too_large_is_never_split(tmp_path: Path) -> None:
     """A transaction that does not fit into one command is refused, and the error has both sizes. A single large value
     is not too large."""
     with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(max_command_bytes=1000)) as d:
-        with (
-            pytest.raises(EncodingError, match=r"has 1\d\d\d bytes, encoded, more than the 1000"),
-            d.transaction() as t,
-        ):
-            t["a"], t["b"] = "x" * 600, "y" * 600
+        with pytest.raises(EncodingError, match=r"has 1\d\d\d bytes, encoded, more than the 1000"):
+            d.transact(lambda t: t.update(a="x" * 600, b="y" * 600))
         assert d.snapshot() == {}
         with d.transaction() as t:
             t["a"] = "x" * 5000
@@ -399,6 +395,8 @@ class Model(dict[Any, Any]):
 CALLS: dict[str, Callable[[Any, Any, int], object]] = {
     "set": lambda m, key, value: m.__setitem__(key, value),
     "get": lambda m, key, value: m[key],
+    "get with default": lambda m, key, value: m.get(key, value),
+    "update": lambda m, key, value: m.update({key: value, "b": value}),
     "in": lambda m, key, value: key in m,
     "del": lambda m, key, value: m.__delitem__(key),
     "setdefault": lambda m, key, value: m.setdefault(key, value),
@@ -568,7 +566,7 @@ def test_everybody_has_a_turn(tmp_path: Path) -> None:
         assert len(nodes[0]["log"]) >= 300 and nodes[0].locks() == ()
 
 
-def test_who_depends_on_the_whole_dict_has_a_turn(d: Dict) -> None:
+def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
     """A slow transaction that counts the keys succeeds even if others write all the time."""
     over = threading.Event()
 
@@ -595,9 +593,6 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("replidict.api.transact.LOCK_TTL", 0.3)
     d["a"] = 0
 
-    def add() -> None:
-        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
-
     def hold() -> None:
         with d.lock(lock_of("a")):
             begun.set()
@@ -607,7 +602,7 @@ def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch
 
     def follow() -> None:
         assert begun.wait(60)
-        add()
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
 
     begun, waiters = threading.Event(), list[int]()
     in_threads(hold, follow, follow, follow)

@@ -21,6 +21,7 @@ from tests.test_dict import QUICK
 from tests.test_lifecycle import in_child, raised_by
 
 PATIENCE = 60.0  # seconds
+FORGETFUL = Options(history_entries=10)
 
 
 @pytest.fixture(params=["own", "attached"])
@@ -64,9 +65,9 @@ def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
         del d["b"]
         d.update({})
         d.clear()
-        told = rest(watch)
-    assert [(change.revision, change.kind) for change in told] == [(number, "changes") for number in range(2, 11)]
-    assert [tuple(event[:4] for event in change.events) for change in told] == [
+        seen = rest(watch)
+    assert [(change.revision, change.kind) for change in seen] == [(number, "changes") for number in range(2, 11)]
+    assert [tuple(event[:4] for event in change.events) for change in seen] == [
         (("set", "a", 1, None),),
         (("set", "b", [1], None),),
         (("set", "a", 2, 1),),
@@ -77,7 +78,7 @@ def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
         (("delete", "b", None, [1]),),
         (("delete", "old", None, 0),),
     ]
-    assert all(event.revision == change.revision for change in told for event in change.events)
+    assert all(event.revision == change.revision for change in seen for event in change.events)
 
 
 def test_one_key_or_a_prefix(d: Dict) -> None:
@@ -175,10 +176,10 @@ def test_a_snapshot_and_what_follows_have_no_gap(d: Dict) -> None:
     for thread in threads:
         thread.join()
     for watch in watches:
-        told = rest(watch)
-        assert [change.kind for change in told] == ["snapshot"] + ["changes"] * (len(told) - 1)
-        assert fold({}, told) == d.snapshot()
-        assert [change.revision for change in told] == list(range(told[0].revision, d.revision + 1))
+        seen = rest(watch)
+        assert [change.kind for change in seen] == ["snapshot"] + ["changes"] * (len(seen) - 1)
+        assert fold({}, seen) == d.snapshot()
+        assert [change.revision for change in seen] == list(range(seen[0].revision, d.revision + 1))
         watch.close()
     with d.watch("both", snapshot=True) as watch:
         assert rest(watch)[0].events[0][:3] == ("set", "both", d["both"])
@@ -228,10 +229,8 @@ def test_a_forgotten_watch_is_named_and_ends(d: Dict) -> None:
     watch: Watch[Any, Any] = d.watch("settings")
     gone = weakref.ref(watch)
     assert watch.next(0) is None
-    holder = [watch]
-    del watch
     with pytest.warns(ResourceWarning, match="'settings'.* was not closed"):
-        holder.clear()
+        del watch
     gc.collect()
     assert gone() is None and d.status().watchers == 0
     closed = d.watch()
@@ -269,11 +268,10 @@ def test_a_forked_child_has_no_watch(d: Dict) -> None:
         assert watch.next(PATIENCE) is not None
 
 
-def test_a_watcher_that_is_too_slow_is_told(tmp_path: Path) -> None:
+def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:
     """If changes were dropped before a watch has read them, each read raises `HistoryLost`, which says where to
     continue. With `resync`, the watch returns a snapshot instead."""
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(history_entries=10)) as d:
-        plain, again = d.watch(), d.watch(resync=True)
+    with Dict(tmp_path, options=FORGETFUL) as d, d.watch() as plain, d.watch(resync=True) as again:
         for number in range(25):
             d[number % 4] = number
         for _ in range(2):
@@ -291,8 +289,6 @@ def test_a_watcher_that_is_too_slow_is_told(tmp_path: Path) -> None:
             assert fold({}, rest(late)) == fold({}, changes) == d.snapshot()
         d["more"] = 1
         assert [change.revision for change in rest(again)] == [26]
-        plain.close()
-        again.close()
 
 
 def test_a_revision_of_another_cluster(d: Dict) -> None:
@@ -317,7 +313,7 @@ def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
         assert [change.events[0][:4] for change in rest(watch)] == [("set", "k", 5, 4)]
 
 
-def test_values_are_decoded_by_who_reads(tmp_path: Path) -> None:
+def test_values_are_decoded_by_the_reader(tmp_path: Path) -> None:
     """Values are decoded in the thread that reads the watch, separately for each watch. A value that can't be decoded
     raises an error, and its change is not skipped."""
     decoded: list[threading.Thread] = []
@@ -350,7 +346,7 @@ def test_values_are_decoded_by_who_reads(tmp_path: Path) -> None:
 def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) -> None:
     """If changes are dropped before a watch has returned its snapshot, it then raises `HistoryLost`, and does not skip
     them."""
-    with ReplicatedDict[str, int](tmp_path / "d", options=Options(history_entries=10)) as d:
+    with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
         d["k0"] = 0
         with d.watch(key, snapshot=True) as watch:
             for number in range(50):
@@ -363,7 +359,7 @@ def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) ->
 
 def test_a_snapshot_counts_once_it_is_returned(tmp_path: Path) -> None:
     """The `revision` of a watch does not include the first snapshot until this has been returned."""
-    with ReplicatedDict[str, int](tmp_path / "d", options=Options(history_entries=10)) as d:
+    with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
         for number in range(25):
             d["k"] = number
         for arguments, before in (({"after": 3, "resync": True}, 3), ({"snapshot": True}, 0)):

@@ -17,14 +17,14 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, Unpack, overload
 
 from replidict.aio.calls import AsyncInternals, Calls, in_thread
 from replidict.aio.coordination import AsyncCoordination, make_waits
 from replidict.aio.queues import AsyncQueues
 from replidict.aio.watch import Watch
 from replidict.api.coordination import WriteOptions, checked, fence_of, with_options
-from replidict.api.internals import K, Unpicklable, V, public
+from replidict.api.internals import ABSENT, D, K, Unpicklable, V, public
 from replidict.api.locks import Held
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
@@ -44,11 +44,6 @@ if TYPE_CHECKING:
 # -- writing ----------------------------------------------------------------------------------------------------------
 #
 # `AsyncWriting`: the methods of `AsyncDict` that write.
-
-
-D = TypeVar("D")
-
-_ABSENT: Any = object()
 
 
 class AsyncWriting(AsyncInternals[K, V]):
@@ -115,7 +110,7 @@ class AsyncWriting(AsyncInternals[K, V]):
     async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
     @overload
     async def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
-    async def pop(self, key: K, /, default: Any = _ABSENT, *, timeout: float | None = None) -> Any:
+    async def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
         """Remove a key and return its value.
 
         If the key is absent, returns `default`, or raises `KeyError` if no default is given.
@@ -125,7 +120,7 @@ class AsyncWriting(AsyncInternals[K, V]):
         try:
             return await self._calls.make(self._operations.pop(key, self._seconds(timeout)))
         except KeyError:
-            if default is _ABSENT:
+            if default is ABSENT:
                 raise
             return default
 
@@ -189,6 +184,14 @@ class AsyncWriting(AsyncInternals[K, V]):
 # -- async dict -------------------------------------------------------------------------------------------------------
 #
 # `AsyncDict`: the coroutine interface of a `ReplicatedDict`.
+
+
+class TransactOptions(TypedDict, total=False):
+    """The options of `transact`."""
+
+    attempts: int | None
+    fence: Held | None
+    timeout: float | None
 
 
 @public
@@ -400,21 +403,11 @@ class AsyncDict(
 
     @overload
     async def transact(
-        self,
-        function: Callable[..., Awaitable[Returned]],
-        *args: Any,
-        attempts: int | None = ...,
-        fence: Held | None = ...,
-        timeout: float | None = ...,
+        self, function: Callable[..., Awaitable[Returned]], *args: Any, **options: Unpack[TransactOptions]
     ) -> Returned: ...
     @overload
     async def transact(
-        self,
-        function: Callable[..., Returned],
-        *args: Any,
-        attempts: int | None = ...,
-        fence: Held | None = ...,
-        timeout: float | None = ...,
+        self, function: Callable[..., Returned], *args: Any, **options: Unpack[TransactOptions]
     ) -> Returned: ...
     async def transact(
         self,
@@ -445,9 +438,8 @@ class AsyncDict(
         with Attempts(node, self._seconds(timeout), attempts, bell.ring) as tries:
             current = False  # whether the copy is known to include every write from before this call
             while True:
-                t: Transaction[K, V] = Transaction(
-                    await self._calls.shown(tries.seconds()), self._codec, self._options, self._prefix
-                )
+                shown = await self._calls.shown(tries.seconds())
+                t: Transaction[K, V] = Transaction(shown, self._codec, self._options, self._prefix)
                 with Body(t) as body:
                     try:
                         returned = function(t, *args)

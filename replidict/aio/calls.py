@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import weakref
 from asyncio import AbstractEventLoop, CancelledError
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, Generic, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from replidict.api.internals import Internals, K, V
 from replidict.api.locks import Held, check_given_back, send_release
@@ -51,34 +50,29 @@ class Inbox:
     """Delivers answers from one node to one event loop."""
 
     def __init__(self, loop: AbstractEventLoop, step_end: StepEnd) -> None:
-        self._loop = weakref.ref(loop)
+        self.loop = ref(loop)
         self._step_end = step_end
         self._rung: deque[Bell] = deque()
-        self._told = False  # whether `_empty` is scheduled or about to be
-
-    @property
-    def loop(self) -> AbstractEventLoop | None:
-        """The event loop, or None if it has been garbage-collected."""
-        return self._loop()
+        self._scheduled = False  # whether `_empty` is scheduled or about to be
 
     def put(self, bell: Bell) -> None:
         """Queue a bell that has rung, and schedule `_empty` in the event loop. Thread-safe."""
         self._rung.append(bell)
-        # Check `_told` only after appending the bell. `_empty` resets `_told` first and then looks for more bells, so
-        # none is overlooked.
-        if not self._told:
-            self._told = True
+        # Check `_scheduled` only after appending the bell. `_empty` resets `_scheduled` first and then looks for
+        # more bells, so none is overlooked.
+        if not self._scheduled:
+            self._scheduled = True
             self._step_end.call(self._wake)
 
     def _wake(self) -> None:
-        loop = self._loop()
+        loop = self.loop()
         try:
             if loop is not None:
                 loop.call_soon_threadsafe(self._empty)
         except RuntimeError:  # the event loop is closed
             while self._rung:
                 self._rung.popleft().forget()
-            self._told = False
+            self._scheduled = False
         except Exception:  # an error in a custom event loop must not stop the node
             logger.exception("an event loop can't be woken")
 
@@ -89,10 +83,10 @@ class Inbox:
                 break
             self._rung.popleft().hear()
         if not self._rung:
-            self._told = False
+            self._scheduled = False
             if not self._rung:
                 return
-            self._told = True  # `put` has added a bell in the meantime
+            self._scheduled = True  # `put` has added a bell in the meantime
         asyncio.get_running_loop().call_soon(self._empty)
 
 
@@ -132,7 +126,7 @@ class Bell:
             raise RuntimeError("another task waits for this: one at a time may use it")
         if not self.rung:
             loop = asyncio.get_running_loop()
-            if self._inbox.loop is not loop:
+            if self._inbox.loop() is not loop:
                 raise RuntimeError("this belongs to another event loop: use it where it was made")
             self._waiting = waiting = loop.create_future()
             timer = None if seconds is None else loop.call_later(seconds, _wake, waiting)

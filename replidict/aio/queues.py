@@ -10,24 +10,24 @@ from replidict.aio.coordination import obtain
 from replidict.aio.watch import WaitingIterator
 from replidict.api.internals import K, V
 from replidict.api.queues import OpenQueue, TakenJob, nothing_taken, patience_for
-from replidict.api.streams import Entry, EntryReader, OpenStream, Value, adopting, after_of
+from replidict.api.streams import Entry, EntryReader, OpenStream, adopting, after_of
 from replidict.api.transaction import Transaction
 
 # -- streams ----------------------------------------------------------------------------------------------------------
 
 
-class Stream(OpenStream[Value]):
+class Stream(OpenStream[V]):
     """A stream. Like `replidict.Stream`, but `append` is a coroutine and `follow` returns an asynchronous iterator."""
 
-    _dict: AsyncInternals[Any, Value]
+    _dict: AsyncInternals[Any, V]
 
-    async def append(self, value: Value, *, timeout: float | None = None) -> int:
+    async def append(self, value: V, *, timeout: float | None = None) -> int:
         """Append a value, and return its number. See `replidict.Stream.append`."""
         seconds = self._dict._seconds(timeout)
         await self._dict._calls.copied(seconds)
         return await self._dict._calls.make(self._appending(value, seconds))
 
-    def follow(self, after: int | None = None) -> Following[Value]:
+    def follow(self, after: int | None = None) -> Following[V]:
         """Return an asynchronous iterator that yields each entry once, in order. See `replidict.Stream.follow`.
 
         Example:
@@ -43,7 +43,7 @@ class Stream(OpenStream[Value]):
         return Following(self._dict, self._prefix, after_of(after))
 
 
-class Following(WaitingIterator[Entry[Value]], Generic[Value]):
+class Following(WaitingIterator[Entry[V]], Generic[V]):
     """An asynchronous iterator over the entries of a stream, as returned by `Stream.follow`.
 
     Only one task at a time may use it, but `close` is thread-safe.
@@ -51,11 +51,11 @@ class Following(WaitingIterator[Entry[Value]], Generic[Value]):
 
     _instead = "open the directory there with share=True, and call follow(after=...) with the last number"
 
-    def __init__(self, d: AsyncInternals[Any, Value], prefix: str, after: int | None) -> None:
+    def __init__(self, d: AsyncInternals[Any, V], prefix: str, after: int | None) -> None:
         super().__init__(d)
         self._reader = EntryReader(d, prefix, after, self._bell.ring)
 
-    async def next(self, timeout: float | None = None) -> Entry[Value] | None:
+    async def next(self, timeout: float | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""
         return await self._next(timeout)
 
@@ -63,10 +63,10 @@ class Following(WaitingIterator[Entry[Value]], Generic[Value]):
 # -- queues -----------------------------------------------------------------------------------------------------------
 
 
-class Job(TakenJob[Value]):
+class Job(TakenJob[V]):
     """A job. Like `replidict.Job`, but `done` and `give_back` must be awaited, except for `done(t)`."""
 
-    _dict: AsyncInternals[Any, Value]
+    _dict: AsyncInternals[Any, V]
 
     @overload
     def done(self) -> Coroutine[Any, Any, None]: ...
@@ -95,7 +95,7 @@ class Job(TakenJob[Value]):
                 raise
 
 
-class Queue(OpenQueue[Value]):
+class Queue(OpenQueue[V]):
     """A queue of jobs. Like `replidict.Queue`, but `put` and `get` must be awaited.
 
     Example:
@@ -107,15 +107,15 @@ class Queue(OpenQueue[Value]):
         newsletter
     """
 
-    _dict: AsyncInternals[Any, Value]
+    _dict: AsyncInternals[Any, V]
 
-    async def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
+    async def put(self, value: V, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
         """Add a job, and return its number. See `replidict.Queue.put`."""
         seconds = self._dict._seconds(timeout)
         await self._dict._calls.copied(seconds)
         return await self._dict._calls.make(self._putting(value, priority, delay, seconds))
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[Value]]:
+    def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[V]]:
         """Take the first free job: `job = await jobs.get()`, or `async with jobs.get() as job`.
 
         If the call is cancelled just after it has taken a job, the job is given back, just as when an `async with`
@@ -123,7 +123,7 @@ class Queue(OpenQueue[Value]):
         """
         return Taking(lambda: self._take(block, timeout))
 
-    async def _take(self, block: bool, timeout: float | None) -> Job[Value]:
+    async def _take(self, block: bool, timeout: float | None) -> Job[V]:
         calls = self._dict._calls
         wait, seconds = patience_for(block, timeout, calls.timeout)
         node = await calls.copied()

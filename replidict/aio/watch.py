@@ -51,7 +51,7 @@ class WaitingIterator(OpenIterator[Given]):
         try:
             found = await self._next(None)
         except ClosedError:
-            if self._reader.closed and not self._reader.inherited:
+            if self._reader.cursor.closed and not self._reader.cursor.inherited:
                 raise StopAsyncIteration from None
             raise
         assert found is not None, "without a timeout, `_next` waits until there is something to read"
@@ -66,7 +66,7 @@ class WaitingIterator(OpenIterator[Given]):
     def __del__(self) -> None:
         reader: Reader[Given] | None = getattr(self, "_reader", None)  # missing if `__init__` raised
         if reader is not None:
-            reader.close()
+            reader.cursor.close()
 
 
 class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):

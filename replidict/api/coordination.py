@@ -297,10 +297,6 @@ class Leadership(Unpicklable):
 class Coordination(Internals[K, V]):
     """Mixin that adds the methods for leases, locks, leaders and expiring keys to `ReplicatedDict`."""
 
-    @property
-    def _node(self) -> LocalNode:
-        return self._host.node
-
     # -- keys that expire ---------------------------------------------------------------------------------------------
 
     def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
@@ -357,8 +353,8 @@ class Coordination(Internals[K, V]):
     def _with_ttl(self, key: object) -> tuple[Item | None, float | None]:
         """Return the item of a key and the seconds until the key expires. The item is None if the key is absent. The
         number of seconds is None if the key doesn't expire."""
-        node = self._node
-        item, deadline = with_deadline(self._machine, key)
+        node = self._host.node
+        item, deadline = with_deadline(node.machine, self._machine.find, key)
         return item, None if deadline is None else max((deadline - node.cluster_clock.now()) / 1000, 0.0)
 
     def lease(self, ttl: float = 10.0) -> Lease:
@@ -382,7 +378,7 @@ class Coordination(Internals[K, V]):
             >>> "workers/7" in d
             False
         """
-        seconds, node, patience = ttl_of(ttl), self._node, Patience()
+        seconds, node, patience = ttl_of(ttl), self._host.node, Patience()
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "no lease was requested")
         return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, patience.ring), patience))
@@ -448,7 +444,7 @@ class Coordination(Internals[K, V]):
             ...     [(each.name, each.info) for each in d.locks()]
             [('report', 'nightly')]
         """
-        return self._node.lock_infos()
+        return self._host.node.lock_infos()
 
     def break_lock(self, name: str, *, token: int) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
@@ -511,8 +507,8 @@ class Coordination(Internals[K, V]):
         """
         check_plain(work, "run_as_leader", "use `d.aio.run_as_leader(...)`")
         check_takes(work, "run_as_leader", "held")
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        if self._host.node.failure is not None:
+            raise_copy(self._host.node.failure)
         return Leadership(self, wanted_lock(name, ttl, False, info), work)
 
     def leader(self, name: str) -> LockInfo | None:
@@ -529,7 +525,7 @@ class Coordination(Internals[K, V]):
             >>> d.leader("scheduler") is None
             True
         """
-        return next(iter(self._node.lock_infos(text_of(name, "name", 1))), None)
+        return next(iter(self._host.node.lock_infos(text_of(name, "name", 1))), None)
 
 
 # -- write options ----------------------------------------------------------------------------------------------------

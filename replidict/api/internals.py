@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Hashable
+from contextlib import suppress
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeVar
 
@@ -31,7 +32,11 @@ from replidict.server.shared_node import SharedNode
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
+D = TypeVar("D")
 Public = TypeVar("Public")
+
+ABSENT: Any = object()
+"""The default of `pop` if the caller gives none."""
 
 
 class Internals(Generic[K, V]):
@@ -112,10 +117,8 @@ def disk_bytes_of(d: Internals[Any, Any]) -> int:
     found = 0
     for folder, _, names in os.walk(d._host.path):
         for name in names:
-            try:
+            with suppress(OSError):  # the file has just been removed
                 found += os.stat(os.path.join(folder, name)).st_size
-            except OSError:
-                pass  # the file has just been removed
     return found
 
 

@@ -393,12 +393,12 @@ class OpenLock(Unpicklable):
 class BlockingLock(OpenLock):
     """The base class of `Lock` and `Semaphore`."""
 
-    def _acquire(self, blocking: bool, timeout: float | None) -> bool:
+    def _acquire(self, blocking: bool, timeout: float | None) -> Held | None:
         wait, seconds = waiting_for(blocking, timeout, self._timeout)
         held = obtain(self._dict._host.node, self._dict, self._wanted, seconds, wait=wait)
         if held is not None:
             self._permits.add(self._owner(), held)
-        return held is not None
+        return held
 
     def _release(self, n: int) -> None:
         permits = self._permits.take(self._owner(), n)
@@ -414,10 +414,9 @@ class BlockingLock(OpenLock):
             raise lost
 
     def __enter__(self) -> Held:
-        if not self._acquire(True, self._timeout):
+        held = self._acquire(True, self._timeout)
+        if held is None:
             raise not_obtained(self._dict._host.node, self.name, self._timeout)
-        held = self.held
-        assert held is not None
         return held
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
@@ -467,13 +466,13 @@ class Lock(BlockingLock):
             False
             >>> lock.release()
         """
-        return self._acquire(blocking, timeout)
+        return self._acquire(blocking, timeout) is not None
 
     def release(self) -> None:
         """Release the lock. Waits until the release is applied, up to the dict's timeout.
 
-        Without a majority, the lock stays held until there is one again or, if this process ends before, for its `ttl`.
-        The log then says so.
+        Without a majority, the lock stays held until there is one again or, if this process ends first, for its `ttl`.
+        A warning is then logged.
 
         Raises:
             RuntimeError: The lock is not held.
@@ -521,7 +520,7 @@ class Semaphore(BlockingLock):
             (True, True)
             >>> semaphore.release(2)
         """
-        return self._acquire(blocking, -1 if timeout is None else timeout)
+        return self._acquire(blocking, timeout) is not None
 
     def release(self, n: int = 1) -> None:
         """Release permits, beginning with those that this thread acquired.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from queue import Empty
-from typing import Any, Generic, Self, cast
+from typing import Any, Generic, Self
 
 from replidict.api.internals import Internals, K, Unpicklable, V
 from replidict.api.locks import Held, check_flag, obtain, withdraw
-from replidict.api.streams import Value, adopting, entries_of, prefix_of
+from replidict.api.streams import adopting, entries_of, prefix_of
 from replidict.api.transaction import Transaction, finishing
 from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
@@ -26,12 +26,12 @@ PRIORITY_MAX = 2**31
 FINISHED, GIVEN_BACK, LOST = "finished", "given back", "lost to another worker"
 
 
-class TakenJob(Unpicklable, Generic[Value]):
+class TakenJob(Unpicklable, Generic[V]):
     """The base class of `Job` and of its asyncio counterpart."""
 
     _instead = "take a job there, with share=True, from a queue of the same prefix"
 
-    def __init__(self, d: Internals[Any, Value], held: Held) -> None:
+    def __init__(self, d: Internals[Any, V], held: Held) -> None:
         """Raises `DecodingError` if this machine can't decode the value. The job is then given back."""
         self._dict, self._held = d, held
         request = held._request
@@ -46,7 +46,7 @@ class TakenJob(Unpicklable, Generic[Value]):
         self._transaction: Transaction[Any, Any] | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
-            self._value = value_of(d._decode, self._job.key, self._job.item.value)
+            self._value: V = value_of(d._decode, self._job.key, self._job.item.value)
         except BaseException:
             withdraw(held)
             raise
@@ -57,9 +57,9 @@ class TakenJob(Unpicklable, Generic[Value]):
         return self._job.number
 
     @property
-    def value(self) -> Value:
+    def value(self) -> V:
         """The value that was passed to `put`."""
-        return cast(Value, self._value)
+        return self._value
 
     @property
     def attempts(self) -> int:
@@ -155,7 +155,7 @@ class TakenJob(Unpicklable, Generic[Value]):
         return f"<{type(self).__name__} {self.number} of {self._held.name!r}, attempt {self.attempts}{state}>"
 
 
-class Job(TakenJob[Value]):
+class Job(TakenJob[V]):
     """A job that this process has taken from a queue with `Queue.get`.
 
     At the end of its `with` block, the job is removed. If the block raises an error, or the process dies, the job is
@@ -236,12 +236,12 @@ class Job(TakenJob[Value]):
 # -- queues -----------------------------------------------------------------------------------------------------------
 
 
-class OpenQueue(Unpicklable, Generic[Value]):
+class OpenQueue(Unpicklable, Generic[V]):
     """The base class of `Queue` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call queue() there"
 
-    def __init__(self, d: Internals[Any, Value], prefix: str, ttl: float) -> None:
+    def __init__(self, d: Internals[Any, V], prefix: str, ttl: float) -> None:
         """Raises `ValueError` for invalid arguments."""
         self._dict, self._prefix = d, prefix_of(d, prefix)
         self._wanted = Wanted(self._prefix, ttl_of(ttl), False, JOB, "")
@@ -257,7 +257,7 @@ class OpenQueue(Unpicklable, Generic[Value]):
         """A queue is always true, even if it is empty."""
         return True
 
-    def _putting(self, value: Value, priority: int, delay: float, seconds: float) -> Steps[int]:
+    def _putting(self, value: V, priority: int, delay: float, seconds: float) -> Steps[int]:
         if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
             raise ValueError(
                 f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
@@ -274,14 +274,14 @@ class OpenQueue(Unpicklable, Generic[Value]):
         return f"<{type(self).__name__} {self._prefix!r}>"
 
 
-class Queue(OpenQueue[Value]):
+class Queue(OpenQueue[V]):
     """A queue of jobs for several processes of the cluster, with `put` and `get` as in `queue.Queue`.
 
     Each job is stored under an ordinary key: the prefix, followed by the job's number, padded with zeros to
     16 digits. Created by `ReplicatedDict.queue`.
     """
 
-    def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
+    def put(self, value: V, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
         """Add a job. If workers are waiting, the one that has waited longest gets it.
 
         Args:
@@ -309,7 +309,7 @@ class Queue(OpenQueue[Value]):
         """
         return self._dict._run(self._putting(value, priority, delay, self._dict._seconds(timeout)))
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Job[Value]:
+    def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
         """Take the first free job, or wait for one if there is none.
 
         Args:

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from replidict.api.administration import Administration
 from replidict.api.coordination import Coordination
-from replidict.api.internals import K, V, public
+from replidict.api.internals import D, K, V, public
 from replidict.api.queues import Queues
 from replidict.api.streams import Streams
 from replidict.api.transact import Transactions
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from replidict.aio.async_dict import AsyncDict
     from replidict.api.writing import Pairs
 
-D = TypeVar("D")
 K2 = TypeVar("K2", bound=Hashable)
 
 
@@ -153,12 +152,8 @@ class ReplicatedDict(
             codec is not DEFAULT_CODEC,
         )
         open_node = opener(settings, codec)
-        self._keep(
-            SharedNode(path, settings, codec, options, seconds) if share else open_node(self._locked(path)),
-            codec,
-            options,
-            seconds,
-        )
+        host = SharedNode(path, settings, codec, options, seconds) if share else open_node(self._locked(path))
+        self._keep(host, codec, options, seconds)
 
     @classmethod
     def attach(
@@ -544,13 +539,13 @@ class SubDict(ReplicatedDict[str, V]):
         self._operations = SubOperations(d._host.bare_node, d._codec, d._options, self._prefix)
 
     @override
-    def close(self) -> None:
+    def close(self) -> NoReturn:
         """Always raises `ReplidictError`, because only the whole dict can be closed."""
-        raise self._not_closable()
+        raise ReplidictError(f"the sub-dict {brief(self._prefix)} can't be closed: close the dict that it belongs to")
 
     @override
     def __enter__(self) -> NoReturn:
-        raise self._not_closable()
+        self.close()
 
     @override
     def backup(self, path: object) -> NoReturn:
@@ -558,9 +553,6 @@ class SubDict(ReplicatedDict[str, V]):
         raise ReplidictError(
             "a backup contains the whole dict: call backup() on the dict that this sub-dict belongs to"
         )
-
-    def _not_closable(self) -> ReplidictError:
-        return ReplidictError(f"the sub-dict {brief(self._prefix)} can't be closed: close the dict that it belongs to")
 
 
 class ServedDict(ReplicatedDict[K, V]):

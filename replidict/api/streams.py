@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple
 
 from replidict.api.internals import Internals, K, Unpicklable, V
 from replidict.api.watch import BlockingIterator, Reader
-from replidict.errors import (
-    HistoryLost,
-    NotCommitted,
-    OutcomeUnknown,
-    brief,
-)
+from replidict.errors import HistoryLost, NotCommitted, OutcomeUnknown, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import value_of
 from replidict.machine.outcomes import Item
@@ -23,10 +18,8 @@ from replidict.node.local_node import LocalNode
 from replidict.node.reads import pairs_in_order
 from replidict.node.watch_history import Interest
 
-Value = TypeVar("Value")
 
-
-class Entry(NamedTuple, Generic[Value]):
+class Entry(NamedTuple, Generic[V]):
     """One entry of a stream.
 
     Attributes:
@@ -35,7 +28,7 @@ class Entry(NamedTuple, Generic[Value]):
     """
 
     number: int
-    value: Value
+    value: V
 
 
 def prefix_of(d: Internals[Any, Any], prefix: object) -> str:
@@ -69,17 +62,18 @@ def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[
 # 2. `entries_of` searches the sorted keys instead, because the numbers may have gaps, for instance after a restore.
 
 
-class EntryReader(Reader[Entry[Value]], Generic[Value]):
+class EntryReader(Reader[Entry[V]], Generic[V]):
     """Reads the entries of a stream in order, and remembers the position. Each follower has its own `EntryReader`."""
 
     kind = "follower"
+    position: int = 0
+    """The reader continues after the entry with this number."""
 
-    def __init__(self, d: Internals[Any, Value], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
+    def __init__(self, d: Internals[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
         """`wake` is called when there may be a new entry. Any thread may call it, and it must not block or raise."""
         super().__init__(d)
         self.prefix = prefix
-        self.after = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
-        """The reader continues after the entry with this number."""
+        self.position = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
         if after:
             self._doubt(after, lambda: last_of(self._node, prefix), wake)
         self._begun = not after
@@ -93,17 +87,12 @@ class EntryReader(Reader[Entry[Value]], Generic[Value]):
         found = entries_of(self._node, self.prefix, after, 1)
         return found[0][0] if found else last_of(self._node, self.prefix) + 1
 
-    @property
-    def position(self) -> int:
-        """The number of the last entry that was read."""
-        return self.after
-
-    def _take(self) -> Entry[Value] | None:
+    def _take(self) -> Entry[V] | None:
         if self._ahead:
             last = last_of(self._node, self.prefix)
             raise HistoryLost(
-                f"the stream {self.prefix!r} has never had an entry {self.after}, and is only at {last}: continue with "
-                "the number of an entry that was read from it, or with follow(after=0)",
+                f"the stream {self.prefix!r} has never had an entry {self.position}, and is only at {last}: "
+                "continue with the number of an entry that was read from it, or with follow(after=0)",
                 self._oldest(),
                 last,
             )
@@ -117,16 +106,16 @@ class EntryReader(Reader[Entry[Value]], Generic[Value]):
         """Make sure that `wake` is called when the next entry is appended."""
         while True:
             try:
-                self._cursor.restart(self._node.history.newest)
+                self.cursor.restart(self._node.history.newest)
                 # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
-                while (found := self._cursor.read()) is not None:
-                    self._cursor.passed(found)
+                while (found := self.cursor.read()) is not None:
+                    self.cursor.passed(found)
                 return
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
 
-    def _next(self) -> Entry[Value] | None:
-        number = self.after + 1
+    def _next(self) -> Entry[V] | None:
+        number = self.position + 1
         key = key_of(self.prefix, number)
         item = self._node.machine.find(key)
         if item is None:
@@ -134,20 +123,20 @@ class EntryReader(Reader[Entry[Value]], Generic[Value]):
             item = self._node.machine.find(key)  # rule 1
             if item is None:
                 return self._after_gap(number, last)
-        entry: Entry[Value] = Entry(number, value_of(self._decode, key, item.value))
-        self.after, self._begun = number, True
+        entry: Entry[V] = Entry(number, value_of(self._decode, key, item.value))
+        self.position, self._begun = number, True
         return entry
 
-    def _after_gap(self, number: int, last: int) -> Entry[Value] | None:
+    def _after_gap(self, number: int, last: int) -> Entry[V] | None:
         """Return the next entry if the absent entry `number` was skipped, for instance by a restore, or None if it has
         not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
         series = self._node.machine.coordination.queues.series.get(self.prefix)
-        oldest = self._oldest(self.after)
+        oldest = self._oldest(self.position)
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
         if self._begun and skipped_to is not None:
-            self.after = skipped_to
+            self.position = skipped_to
             return self._next()
         raise HistoryLost(
             f"entry {number} of the stream {self.prefix!r} was removed before it was read here. The next one that is "
@@ -180,12 +169,12 @@ def last_of(node: LocalNode, prefix: str) -> int:
 # -- streams ----------------------------------------------------------------------------------------------------------
 
 
-class OpenStream(Unpicklable, Generic[Value]):
+class OpenStream(Unpicklable, Generic[V]):
     """The base class of `Stream` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call stream() there"
 
-    def __init__(self, d: Internals[Any, Value], prefix: str, keep: int | None) -> None:
+    def __init__(self, d: Internals[Any, V], prefix: str, keep: int | None) -> None:
         """Raises `ValueError` for invalid arguments."""
         self._dict, self._prefix, self._keep = d, prefix_of(d, prefix), keep
         if keep is not None and number_of(keep, "keep", "a number of entries, or None for all") < 1:
@@ -207,7 +196,7 @@ class OpenStream(Unpicklable, Generic[Value]):
         """A stream is always true, even if it is empty."""
         return True
 
-    def read(self, after: int = 0, limit: int | None = None) -> list[Entry[Value]]:
+    def read(self, after: int = 0, limit: int | None = None) -> list[Entry[V]]:
         """Return entries from this node's copy, in order.
 
         Args:
@@ -237,7 +226,7 @@ class OpenStream(Unpicklable, Generic[Value]):
         found = entries_of(node, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
         return [Entry(number, value_of(decode, key, item.value)) for number, key, item in found]
 
-    def _appending(self, value: Value, seconds: float) -> Steps[int]:
+    def _appending(self, value: V, seconds: float) -> Steps[int]:
         d = self._dict
         data = encoded_value(value, d._codec, d._options)
         yield from adopting(d._host.node, self._prefix, False, seconds)
@@ -250,7 +239,7 @@ class OpenStream(Unpicklable, Generic[Value]):
         return f"<{type(self).__name__} {self._prefix!r}{kept}>"
 
 
-class Stream(OpenStream[Value]):
+class Stream(OpenStream[V]):
     """A history of values, numbered 1, 2, 3 and so on, which any process of the cluster can follow.
 
     Each entry is stored under an ordinary key: the prefix, followed by the entry's number in 16 digits. The number of a
@@ -258,7 +247,7 @@ class Stream(OpenStream[Value]):
     recovered, or a program has set such a key directly. Created by `ReplicatedDict.stream`.
     """
 
-    def append(self, value: Value, *, timeout: float | None = None) -> int:
+    def append(self, value: V, *, timeout: float | None = None) -> int:
         """Append a value. If the stream then has more than `keep` entries, the oldest ones are removed.
 
         Args:
@@ -281,7 +270,7 @@ class Stream(OpenStream[Value]):
         """
         return self._dict._run(self._appending(value, self._dict._seconds(timeout)))
 
-    def follow(self, after: int | None = None) -> Following[Value]:
+    def follow(self, after: int | None = None) -> Following[V]:
         """Return an iterator that yields each entry once, in order, and waits for new ones.
 
         A stream can be followed on any node, and an election does not interrupt the iterator. To resume after a restart
@@ -313,12 +302,11 @@ class Stream(OpenStream[Value]):
 
 def after_of(after: int | None) -> int | None:
     """Validate the argument of `follow`, and return it. Raises `ValueError` if it is invalid."""
-    return (
-        None if after is None else number_of(after, "after", "the number of an entry, 0 for all, or None for new ones")
-    )
+    what = "the number of an entry, 0 for all, or None for new ones"
+    return None if after is None else number_of(after, "after", what)
 
 
-class Following(BlockingIterator[Entry[Value]], Generic[Value]):
+class Following(BlockingIterator[Entry[V]], Generic[V]):
     """An iterator over the entries of a stream, returned by `Stream.follow`.
 
     Not thread-safe, except for `close`. If you use a follower in a `with` statement, it is closed at the end of the
@@ -335,15 +323,15 @@ class Following(BlockingIterator[Entry[Value]], Generic[Value]):
 
     _instead = "open the directory there with share=True, and call follow(after=...) with the last number"
 
-    _reader: EntryReader[Value]
+    _reader: EntryReader[V]
 
-    def __init__(self, d: Internals[Any, Value], prefix: str, after: int | None) -> None:
+    def __init__(self, d: Internals[Any, V], prefix: str, after: int | None) -> None:
         """See `Stream.follow`."""
         super().__init__(d)
         self._node.await_copy()
         self._reader = EntryReader(d, prefix, after, self._patience.ring)
 
-    def next(self, timeout: float | None = None) -> Entry[Value] | None:
+    def next(self, timeout: float | None = None) -> Entry[V] | None:
         """Wait for the next entry.
 
         Args:
@@ -363,8 +351,8 @@ class Following(BlockingIterator[Entry[Value]], Generic[Value]):
         return self._next(timeout)
 
     def __repr__(self) -> str:
-        closed = ", closed" if self._reader.closed else ""
-        return f"<Following of {brief(self._reader.prefix)} after {self._reader.after}{closed}>"
+        closed = ", closed" if self._reader.cursor.closed else ""
+        return f"<Following of {brief(self._reader.prefix)} after {self._reader.position}{closed}>"
 
 
 class Streams(Internals[K, V]):

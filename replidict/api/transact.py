@@ -6,20 +6,12 @@ from collections import deque
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
-from types import TracebackType
 from typing import Any, Self
 
 from replidict.api.coordination import fence_of
 from replidict.api.internals import Internals, K, V
 from replidict.api.locks import Held, Patience, acquire_steps, make_waits, withdraw
-from replidict.api.transaction import (
-    Transaction,
-    check_page,
-    committing,
-    conflict,
-    ended,
-    has_writes,
-)
+from replidict.api.transaction import Transaction, check_page, committing, conflict, ended, has_writes
 from replidict.errors import TransactionConflict, brief
 from replidict.machine.codec import value_of
 from replidict.machine.coordination import EXCLUSIVE
@@ -106,9 +98,7 @@ class Body:
         if self._reads.stale():
             raise Changed
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         # `GeneratorExit` is not an error of the body: the block was garbage-collected before it ended.
         if error is not None and not isinstance(error, GeneratorExit):
             ended(self._t)
@@ -198,9 +188,8 @@ class Attempts:
         """
         pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
         if self._runs == self._most or self._clock() + pause >= self._deadline:
-            runs, seconds = self._runs, rounded(self._seconds)
-            within = "" if runs == self._most else f" within {seconds} s"
-            raise conflict(keys, f"so it was in all {runs} attempts{within}, and nothing was written")
+            within = "" if self._runs == self._most else f" within {rounded(self._seconds)} s"
+            raise conflict(keys, f"so it was in all {self._runs} attempts{within}, and nothing was written")
         if self._queues and (self._runs >= LOSSES or self._locked(keys) is not None):
             self._wanted.update(map(lock_of, keys) if keys else [WHOLE])
         self._runs += 1
@@ -331,7 +320,8 @@ class Transactions(Internals[K, V]):
         """Run `function(t, *args)` as one transaction, and retry after conflicts with other writes.
 
         The pauses between attempts get longer. After several conflicts over a key, the transaction acquires a lock, and
-        all other calls to `transact` that use this key wait for that lock. `locks` lists it as `transact KEY`.
+        all other calls to `transact` that use this key wait for that lock. `locks` lists it as
+        `replidict.transact KEY`.
 
         The function may run several times, so it should have no side effects except on `t`. Its writes are applied
         once. If the function raises an error, `transact` raises the same error, unless the function had read outdated

@@ -15,12 +15,12 @@ from collections.abc import (
     Sequence,
 )
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, Unpack, overload
 
 from typing_extensions import override
 
 from replidict.api.coordination import StoreOptions, fence_of, modifiers_of, with_options
-from replidict.api.internals import K, Unpicklable, V
+from replidict.api.internals import ABSENT, D, K, Unpicklable, V
 from replidict.api.locks import Held
 from replidict.api.views import Items, Keys, Values
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
@@ -54,6 +54,9 @@ if TYPE_CHECKING:
 # `OwnWrites`: the writes of a transaction. The transaction's own reads see them even before they are committed.
 
 
+OwnWrite: TypeAlias = cmd.Put | cmd.Delete | cmd.Increment | cmd.Expiring
+
+
 class Own:
     """A transaction's writes to one key, in order. `value` is the key's encoded value after these writes, or None if
     the key has been removed.
@@ -64,9 +67,9 @@ class Own:
 
     __slots__ = ("moved", "operations", "value")
 
-    def __init__(self, value: bytes | None, *operations: cmd.Put | cmd.Delete | cmd.Increment | cmd.Expiring) -> None:
+    def __init__(self, value: bytes | None, operation: OwnWrite) -> None:
         self.value = value
-        self.operations = list(operations)
+        self.operations = [operation]
         self.moved = False
 
 
@@ -85,14 +88,10 @@ class OwnWrites(dict[Hashable, Own]):
             own.moved = True
         elif not isinstance(operation, cmd.Increment):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
-            operation = _under(_key_of(own.operations[own.moved]), operation)
+            operation = _with_key_of(own.operations[own.moved], operation)
             del own.operations[own.moved :]
         own.operations.append(operation)
         own.value = data
-
-    def remove(self, key: Hashable, encoded: bytes) -> None:
-        """Add an operation that removes a key."""
-        self[key] = Own(None, cmd.Delete(encoded))
 
     def over(self, base: Mapping[Hashable, Item]) -> Mapping[Any, Any]:
         """Return what the dict would contain if the writes were applied to `base`. The result maps each key, in the
@@ -108,17 +107,10 @@ class OwnWrites(dict[Hashable, Own]):
                 found[key] = own
         return found | {key: own for key, own in self.items() if own.value is not None and key not in found}
 
-    def operations(self) -> list[cmd.Write]:
-        """Return the operations on all keys, in the order in which they must be applied."""
-        return [operation for own in self.values() for operation in own.operations]
 
-
-def _key_of(operation: cmd.Put | cmd.Delete | cmd.Increment | cmd.Expiring) -> bytes:
-    return operation.operation.key if isinstance(operation, cmd.Expiring) else operation.key
-
-
-def _under(key: bytes, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
-    """Return the same operation, but with `key` as its encoded key."""
+def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
+    """Return the same operation, but with the encoded key of an earlier one."""
+    key = earlier.operation.key if isinstance(earlier, cmd.Expiring) else earlier.key
     if isinstance(operation, cmd.Expiring):
         return cmd.Expiring(cmd.Put(key, operation.operation.value), operation.ttl_ms, operation.lease)
     return cmd.Put(key, operation.value)
@@ -228,8 +220,7 @@ def conflict(
     with `then`."""
     if keys:
         what = ", ".join(brief(key) for key in keys[:SHOWN])
-        more = len(keys) - SHOWN
-        what += f" and {more} more" * (more > 0)
+        what += f" and {len(keys) - SHOWN} more" if len(keys) > SHOWN else ""
     else:
         what = "the dict, which the transaction counted or iterated over,"
     return TransactionConflict(f"{what} changed since the transaction read it: {then}", tuple(keys))
@@ -245,11 +236,6 @@ def conflict(
 #    next read raises `Changed`, which ends the body at once.
 # 2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
-
-
-D = TypeVar("D")
-
-_ABSENT: Any = object()
 
 
 class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
@@ -441,14 +427,14 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             raise KeyError(key)
         encoded = self._reads.found(key)
         assert encoded is not None  # the key exists, so it can be encoded
-        self._own.remove(key, encoded)
+        self._own[key] = Own(None, cmd.Delete(encoded))
 
     @overload
     def pop(self, key: K, /) -> V: ...
     @overload
     def pop(self, key: K, /, default: V | D) -> V | D: ...
     @override
-    def pop(self, key: K, /, default: Any = _ABSENT) -> Any:
+    def pop(self, key: K, /, default: Any = ABSENT) -> Any:
         """Return the value of a key, or `default`, and remove the key.
 
         Args:
@@ -465,7 +451,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             value = value_of(self._decode, key, data)
             del self[key]
             return value
-        if default is _ABSENT:
+        if default is ABSENT:
             raise KeyError(key)
         return default
 
@@ -637,7 +623,7 @@ def prepared(t: Transaction[Any, Any]) -> Commit:
     commit = Commit(t._node, t._codec, t._options)
     commit.checks = t._reads.checks
     commit.whole = t._reads.revision if t._reads.whole else None
-    commit.writes = [*t._jobs, *t._own.operations()]
+    commit.writes = [*t._jobs, *(operation for own in t._own.values() for operation in own.operations)]
     return commit
 
 

@@ -132,5 +132,4 @@ def _value(decode: Decode, key: object, item: Item) -> str:
 
 
 def _listed(texts: Iterator[str]) -> str:
-    shown = list(islice(texts, SHOWN))
-    return ", ".join([*shown, *(["..."] if next(texts, None) is not None else [])])
+    return ", ".join(islice(texts, SHOWN)) + ("" if next(texts, None) is None else ", ...")

@@ -80,12 +80,13 @@ class Change(NamedTuple, Generic[K, V]):
 
 
 class Reader(Generic[Given]):
-    """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `close`."""
+    """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `cursor.close`."""
 
     kind: ClassVar[str]
     """What the program calls an object that uses this reader."""
 
-    _cursor: Cursor
+    cursor: Cursor
+    """The reader's place in the node's history. Closing it closes the reader, and calls `wake` one last time."""
 
     def __init__(self, d: Internals[Any, Any]) -> None:
         """Raises the error that stopped the node, if it has stopped."""
@@ -114,7 +115,7 @@ class Reader(Generic[Given]):
         history = self._node.history
         while True:
             try:
-                self._cursor = Cursor(history, interest, wake, history.newest)
+                self.cursor = Cursor(history, interest, wake, history.newest)
                 return
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
@@ -124,28 +125,13 @@ class Reader(Generic[Given]):
         """The revision or number after which another reader could continue."""
         raise NotImplementedError
 
-    @property
-    def closed(self) -> bool:
-        """Whether `close` was called."""
-        return self._cursor.closed
-
-    @property
-    def inherited(self) -> bool:
-        """Whether the process that this one was forked from created this reader."""
-        return self._cursor.inherited
-
-    def close(self) -> None:
-        """Close the reader, and call `wake` one last time. Idempotent, thread-safe, and allowed in signal handlers and
-        finalizers."""
-        self._cursor.close()
-
     def take(self) -> Given | None:
         """Return what comes next, or None if there is nothing yet. Raises the same errors as `Watch.next`."""
-        if self.inherited:
+        if self.cursor.inherited:
             raise ClosedError(
                 f"this {self.kind} belongs to the process that this one was forked from: open another one here"
             )
-        if self.closed:
+        if self.cursor.closed:
             raise ClosedError(f"this {self.kind} is closed: to continue, open another one with after={self.position}")
         if self._node.failure is not None:
             raise_copy(self._node.failure)
@@ -191,7 +177,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if after is not None:
             self._doubt(after, lambda: self._node.machine.revision, wake)
             try:
-                self._cursor = Cursor(self._node.history, interest, wake, after)
+                self.cursor = Cursor(self._node.history, interest, wake, after)
                 return
             except HistoryLost:
                 if not resync:
@@ -203,15 +189,15 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     def position(self) -> int:
         """The revision up to which `take` has returned all changes."""
         read_up_to = self._read_up_to
-        return self._cursor.revision if read_up_to is None else read_up_to
+        return self.cursor.revision if read_up_to is None else read_up_to
 
     def _take(self) -> Change[K, V] | None:
         found: Found | None = None
         if self._state is None and not self.wants_state:
             try:
                 if self._ahead:
-                    raise from_elsewhere(self._cursor.revision, self._node.history)
-                found = self._cursor.read()
+                    raise from_elsewhere(self.cursor.revision, self._node.history)
+                found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
                     raise
@@ -221,7 +207,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if found is None:
             return None
         change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, found.changes)))
-        self._cursor.passed(found)
+        self.cursor.passed(found)
         return change
 
     def look(self) -> None:
@@ -235,8 +221,8 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         else:
             found = [(where, machine.items[where]) for where in wanted if where in machine.items]
         if self._read_up_to is None:
-            self._read_up_to = self._cursor.revision
-        self._cursor.restart(machine.revision)
+            self._read_up_to = self.cursor.revision
+        self.cursor.restart(machine.revision)
         self._state = machine.revision, found
         self.wants_state = False
 
@@ -308,7 +294,7 @@ class OpenIterator(Unpicklable, Generic[Given]):
 
         Thread-safe and idempotent.
         """
-        self._reader.close()
+        self._reader.cursor.close()
         self._dict = None
 
 
@@ -342,7 +328,7 @@ class BlockingIterator(OpenIterator[Given]):
         try:
             found = self._next(None)
         except ClosedError:
-            if self._reader.closed and not self._reader.inherited:
+            if self._reader.cursor.closed and not self._reader.cursor.inherited:
                 raise StopIteration from None
             raise
         assert found is not None, "without a timeout, `_next` waits until there is something to read"
@@ -356,10 +342,10 @@ class BlockingIterator(OpenIterator[Given]):
 
     def __del__(self) -> None:
         reader: Reader[Given] | None = getattr(self, "_reader", None)  # missing if `__init__` raised
-        if reader is None or reader.closed:
+        if reader is None or reader.cursor.closed:
             return
         described = repr(self)
-        reader.close()
+        reader.cursor.close()
         try:
             if self._node.failure is None:
                 warnings.warn(f"{described} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
@@ -385,7 +371,8 @@ class OpenWatch(OpenIterator[Change[K, V]], Generic[K, V]):
         return self._reader.position
 
     def __repr__(self) -> str:
-        return f"<Watch of {self._reader.what} at revision {self.revision}{', closed' if self._reader.closed else ''}>"
+        closed = ", closed" if self._reader.cursor.closed else ""
+        return f"<Watch of {self._reader.what} at revision {self.revision}{closed}>"
 
 
 class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
@@ -417,7 +404,7 @@ class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
             if self._reader.wants_state:
                 self._wait(None)
         except BaseException:
-            self._reader.close()
+            self._reader.cursor.close()
             raise
 
     def next(self, timeout: float | None = None) -> Change[K, V] | None:

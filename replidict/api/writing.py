@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, MutableMapping
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, Unpack, overload
 
 from typing_extensions import override
 
 from replidict.api.coordination import SubmitOptions, WriteOptions, checked, modifiers_of, with_options
-from replidict.api.internals import Internals, K, V
+from replidict.api.internals import ABSENT, D, Internals, K, V
 from replidict.node.arguments import warn_of_options
 from replidict.node.calls import write
 
@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
     Pairs: TypeAlias = SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]]
-
-D = TypeVar("D")
-
-_ABSENT: Any = object()
 
 
 class Writing(Internals[K, V], MutableMapping[K, V]):
@@ -214,7 +210,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
     @overload
     def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
     @override
-    def pop(self, key: K, /, default: Any = _ABSENT, *, timeout: float | None = None) -> Any:
+    def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
         """Remove a key and return its value.
 
         Args:
@@ -238,7 +234,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
         try:
             return self._run(self._operations.pop(key, self._seconds(timeout)))
         except KeyError:
-            if default is _ABSENT:
+            if default is ABSENT:
                 raise
             return default
 

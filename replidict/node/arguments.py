@@ -35,9 +35,8 @@ def check_kinds(options: object, codec: object, tls: object, share: object) -> N
     """Raise `ValueError` if one of these arguments of `ReplicatedDict` has the wrong type."""
     if not isinstance(options, Options):
         raise ValueError(f"options={brief(options)}: must be an Options(...)")
-    for method in ("encode", "decode"):
-        if not callable(getattr(codec, method, None)):
-            raise ValueError(f"codec={brief(codec)}: must have encode() and decode(), see replidict.Codec")
+    if not all(callable(getattr(codec, method, None)) for method in ("encode", "decode")):
+        raise ValueError(f"codec={brief(codec)}: must have encode() and decode(), see replidict.Codec")
     if tls is not None and not isinstance(tls, TLS):
         raise ValueError(f"tls={brief(tls)}: must be a TLS(cert=, key=, ca=)")
     if not isinstance(share, bool):
@@ -273,8 +272,7 @@ def warn_of_pattern(machine: KeyMap, key: object, prefix: object) -> None:
         text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
         warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
     elif key is None and machine.find(None) is None:
-        text = "watch(None) watches the key None: for all keys write watch()"
-        warnings.warn(text, UserWarning, stacklevel=3)
+        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
     elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(machine, prefix):
         text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
         warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
@@ -293,10 +291,10 @@ def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:
     return [(key, value) for key, value in other]
 
 
-def ttl_of(value: Any, name: str = "ttl") -> float:
+def ttl_of(value: Any) -> float:
     """Check a time to live in seconds, and return it. Raises `ValueError` if it is invalid."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
-        raise ValueError(f"{name}={brief(value)}: must be a positive number of seconds")
+        raise ValueError(f"ttl={brief(value)}: must be a positive number of seconds")
     return float(min(value, TTL_MAX))
 
 

@@ -74,8 +74,8 @@ def write_if_unchanged(
         what: A description of the value for the error text, for instance "the last key". The error is raised if other
             writers keep changing the value.
         seconds: The timeout for the whole call.
-        first: A write to submit before the first call of `look`, or None. If its result is a list, that is all: the
-            list is returned, with the answer None.
+        first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not
+            called, and that list is returned with the answer None.
     """
     deadline, newer = node.clock() + seconds, False
     if first is not None or not node.copied:  # `look` would wait until the copy can be read
@@ -284,9 +284,8 @@ class Operations(Generic[K, V]):
         revision = number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
         if encoded is None:
             return False
-        operation = cmd.Replace(encoded, data, revision)
-        size = len(encoded) + len(data)
-        return (yield Prepared(modifiers.on(operation), size), seconds) is True
+        operation = modifiers.on(cmd.Replace(encoded, data, revision))
+        return (yield Prepared(operation, len(encoded) + len(data)), seconds) is True
 
     def delete(self, key: K, seconds: float) -> Steps[bool]:
         """Remove a key. Returns whether it was there."""

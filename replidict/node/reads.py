@@ -13,7 +13,6 @@ from typing import Any, Self, TypeAlias, TypeVar
 
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fork_hooks import in_forked_child
-from replidict.machine.coordination import CoordinationState
 from replidict.machine.key_map import KeyIndex, pause
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
@@ -56,17 +55,17 @@ class Read:
         self.abandoned = False
 
 
-def confirm(reads: Reads, doubtful: Callable[[], bool], tell: Callable[[], object]) -> None:
+def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> None:
     """Bring this copy up to date, so that it includes every write that was acknowledged before this call. Then call
-    `tell` if `doubtful` returns True.
+    `report` if `doubtful` returns True.
 
-    This function returns immediately, and the node's thread calls `doubtful` and `tell` later. If the node has stopped,
-    this function raises the error that stopped it.
+    This function returns immediately, and the node's thread calls `doubtful` and `report` later. If the node has
+    stopped, this function raises the error that stopped it.
     """
 
     def answered() -> None:
         if read.error is None and doubtful():
-            tell()
+            report()
 
     read = Read(answered, applied=True)
     reads.submit(read)
@@ -212,11 +211,12 @@ def within_a_step(machine: StateMachine, read: Callable[[], Result]) -> tuple[in
             return settled, found
 
 
-def with_deadline(machine: StateMachine | SubMap, key: Any) -> tuple[Item | None, int | None]:
+def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | None, int | None]:
     """Return the item of a key, and the time on the cluster's clock at which the key expires. Both are from the same
-    moment. The item is None if the key is absent, and the time is None if the key doesn't expire."""
+    moment. `find` looks the key up, in the whole dict or in a sub-dict. The item is None if the key is absent, and the
+    time is None if the key doesn't expire."""
     for _ in range(PAUSES):
-        settled, revision, item = machine.settled, machine.revision, machine.find(key)
+        settled, revision, item = machine.settled, machine.revision, find(key)
         deadline = None if item is None else machine.coordination.leases.deadline(item.position)
         if item is None or settled == revision == machine.revision or in_node_thread():
             break
@@ -272,21 +272,6 @@ class SubMap:
         self._machine, self._prefix = machine, prefix
 
     @property
-    def revision(self) -> int:
-        """The revision of the whole map."""
-        return self._machine.revision
-
-    @property
-    def settled(self) -> int:
-        """The revision up to which all changes are visible."""
-        return self._machine.settled
-
-    @property
-    def coordination(self) -> CoordinationState:
-        """The coordination state of the whole map, which includes the deadlines."""
-        return self._machine.coordination
-
-    @property
     def readable(self) -> Self:
         """The object on which readers use `[]`, `get` and `in`, as in `KeyMap`."""
         return self
@@ -309,16 +294,16 @@ class SubMap:
 
     def copy(self) -> dict[Hashable, Item]:
         """Return all pairs as they were at one moment, in insertion order."""
-        return dict(in_insertion_order(pairs_in_order(self._machine, "", None, None, under=self._prefix)[1]))
+        return in_insertion_order(pairs_in_order(self._machine, "", None, None, under=self._prefix)[1])
 
     def count(self) -> int:
         """The number of keys."""
         return _at_rest(self._machine, self._prefix, lambda index, _: index.count(self._prefix))[1]
 
 
-def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> list[tuple[Hashable, Item]]:
-    """Return the pairs in insertion order."""
-    return sorted(pairs, key=lambda pair: pair[1].position)
+def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
+    """Return the pairs as a dict, in insertion order."""
+    return dict(sorted(pairs, key=lambda pair: pair[1].position))
 
 
 def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
@@ -468,7 +453,7 @@ class ReadSet:
         """Return a copy of the dict. All later reads use the same copy."""
         if self.copy is None:
             if self._prefix:
-                self.copy = dict(in_insertion_order(self.page("", None, None)))
+                self.copy = in_insertion_order(self.page("", None, None))
             else:
                 self.copy = self._read(self._whole.copy)
                 self.whole = True
@@ -513,12 +498,12 @@ class ReadSet:
     def _compare(self) -> list[Hashable] | None:
         """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
         has changed."""
-        machine = self._machine
-        if machine.revision == machine.settled == self.revision and self._whole.readable is self._readable:
+        whole = self._whole
+        if whole.revision == whole.settled == self.revision and whole.readable is self._readable:
             return None
         keys = []
         for key, seen in self._seen.items():
-            present = machine.find(key)
+            present = self._machine.find(key)
             if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
                 keys.append(self._full(key))
         return keys if keys or self.whole else None
