@@ -35,9 +35,8 @@ def check_kinds(options: object, codec: object, tls: object, share: object) -> N
     """Raise `ValueError` if one of these arguments of `ReplicatedDict` has the wrong type."""
     if not isinstance(options, Options):
         raise ValueError(f"options={brief(options)}: must be an Options(...)")
-    for method in ("encode", "decode"):
-        if not callable(getattr(codec, method, None)):
-            raise ValueError(f"codec={brief(codec)}: must have encode() and decode(), see replidict.Codec")
+    if not all(callable(getattr(codec, method, None)) for method in ("encode", "decode")):
+        raise ValueError(f"codec={brief(codec)}: must have encode() and decode(), see replidict.Codec")
     if tls is not None and not isinstance(tls, TLS):
         raise ValueError(f"tls={brief(tls)}: must be a TLS(cert=, key=, ca=)")
     if not isinstance(share, bool):
@@ -177,7 +176,7 @@ def encoded_pairs(pairs: Iterable[tuple[Any, Any]], codec: Codec, options: Optio
     """Encode many keys and values. If one of them can't be encoded, the `EncodingError` names the key."""
     listed = [(key, value) for key, value in pairs]
     keys = [key for key, _ in listed]
-    if isinstance(codec, FaithfulCodec) and _STR.issuperset(map(type, keys)):
+    if isinstance(codec, FaithfulCodec) and {str}.issuperset(map(type, keys)):
         with suppress(EncodingError):  # the loop below raises it again, and names the key
             data, values = encode_all(keys), encode_all([value for _, value in listed])
             longest, largest = max(map(len, data), default=0), max(map(len, values), default=0)
@@ -205,7 +204,24 @@ def keys_of(keys: Any) -> list[Any]:
     return list(keys)
 
 
-_STR = frozenset({str})
+def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], codec: Codec) -> None:
+    """Raise `TypeError` if a key that `delete_many` has not found is a pair of the dict, as `scan` and `items` return
+    them. `stored` returns the encoded value of a key, or None.
+
+    A tuple can be a key, too. So call this only if none of the keys was present.
+    """
+    for pair in absent:
+        if type(pair) is not tuple or len(pair) != 2 or (data := stored(pair[0])) is None:
+            continue
+        try:
+            encoded = codec.encode(pair[1])
+        except Exception:  # noqa: BLE001 -- what the codec refuses is not a value of the dict
+            continue
+        if encoded == data:
+            raise TypeError(
+                f"{brief(pair)} is a key with its value, as scan() and items() return them, so nothing was removed: "
+                "give delete_many() only the keys, [key for key, _ in pairs]"
+            )
 
 
 def number_of(value: object, name: str, what: str) -> int:
@@ -256,8 +272,7 @@ def warn_of_pattern(machine: KeyMap, key: object, prefix: object) -> None:
         text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
         warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
     elif key is None and machine.find(None) is None:
-        text = "watch(None) watches the key None: for all keys write watch()"
-        warnings.warn(text, UserWarning, stacklevel=3)
+        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
     elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(machine, prefix):
         text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
         warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
@@ -276,10 +291,10 @@ def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:
     return [(key, value) for key, value in other]
 
 
-def ttl_of(value: Any, name: str = "ttl") -> float:
+def ttl_of(value: Any) -> float:
     """Check a time to live in seconds, and return it. Raises `ValueError` if it is invalid."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
-        raise ValueError(f"{name}={brief(value)}: must be a positive number of seconds")
+        raise ValueError(f"ttl={brief(value)}: must be a positive number of seconds")
     return float(min(value, TTL_MAX))
 
 
