@@ -92,9 +92,10 @@ class TLS:
     names: Strings = ()
 
     def __post_init__(self) -> None:
-        if isinstance(self.names, str) or not all(isinstance(name, str) and name for name in self.names):
+        names = tuple(self.names)  # first, because an iterator can be read only once
+        if isinstance(self.names, str) or not all(isinstance(name, str) and name for name in names):
             raise ValueError(f"TLS(names={brief(self.names)}): must hold names, e.g. ('replidict.example',)")
-        object.__setattr__(self, "names", tuple(self.names))
+        object.__setattr__(self, "names", names)
         for name in ("cert", "key", "ca"):
             if isinstance(path := getattr(self, name), str | os.PathLike):
                 # the working directory may change before the files are read

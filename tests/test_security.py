@@ -192,10 +192,11 @@ def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp
 
 
 def test_names_are_several() -> None:
-    """A single str for `names` is refused, because its letters would be taken for names."""
+    """A single str for `names` is refused, because its letters would be taken for names. Any other iterable works."""
     with pytest.raises(ValueError, match="names"):
         TLS(cert="a", key="b", ca="c", names="replidict")  # type: ignore[arg-type]
     assert TLS(cert="a", key="b", ca="c", names=["x"]).names == ("x",)
+    assert TLS(cert="a", key="b", ca="c", names=iter(["x"])).names == ("x",)
 
 
 @pytest.mark.parametrize(
