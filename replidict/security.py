@@ -293,12 +293,9 @@ def checked_address(address: object, name: str, *, to_listen: bool = False) -> s
     if not isinstance(address, str):
         raise ValueError(f"{name}: {address!r} is not an address: must be a str, 'host:port'")
     try:
-        return _joined(*split_address(address, to_listen=to_listen))
+        host, port = split_address(address, to_listen=to_listen)
     except ReplidictError as error:
         raise ValueError(f"{name}: {error}") from None
-
-
-def _joined(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -364,8 +361,8 @@ def _matches(kind: str, value: str, wanted: str) -> bool:
         return False
     value, wanted = value.lower().rstrip("."), wanted.lower().rstrip(".")
     if value.startswith("*."):
-        _, dot, parent = wanted.partition(".")
-        return bool(dot) and "." in parent and parent == value[2:]
+        _, _, parent = wanted.partition(".")
+        return "." in parent and parent == value[2:]
     return value == wanted
 
 
@@ -382,8 +379,7 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
     for name in ("cert", "key", "ca"):
         path = getattr(tls, name)
         try:
-            with open(path, "rb"):
-                pass
+            open(path, "rb").close()
         except (OSError, TypeError) as error:
             raise SecurityError(f"TLS({name}={path!r}): can't read it: {error}") from error
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)

@@ -272,7 +272,7 @@ class AttachedCopy(LocalNode):
         self.engine = host = HostConnection(machine, createPoller("auto"), address)
         self.feature_level = self.cluster_clock = ReportedCluster(machine, host)
         super().__init__(machine, host, self.feature_level, self._options, wake)
-        self._seek_at = self._failed_at = float("-inf")
+        self._seek_at = self._failed_at = -inf
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []
         self.withhold_copy()  # rule 4
@@ -357,7 +357,7 @@ class AttachedCopy(LocalNode):
 
     @override
     def step(self) -> None:
-        self._see_to_connection()
+        self._keep_connected()
         self.step_end.stepping = get_ident()
         try:
             self._answer_calls()
@@ -382,16 +382,16 @@ class AttachedCopy(LocalNode):
     @override
     def idle_until(self) -> float:
         if self.proposals.waiting or self.reads.waiting or self.leases.changed or self._calls:
-            return float("-inf")
+            return -inf
         connection = self.engine.connection
-        seek_at = self._seek_at if connection is None else float("-inf") if connection.dead else float("inf")
+        seek_at = self._seek_at if connection is None else -inf if connection.dead else inf
         return min(seek_at, self.reads.next_deadline(), self.leases.due)
 
     @override
     def is_due(self, due: float) -> bool:
         return True
 
-    def _see_to_connection(self) -> None:
+    def _keep_connected(self) -> None:
         host = self.engine
         if host.connection is not None and host.connection.dead:
             if host.accepted:
@@ -416,7 +416,7 @@ class AttachedCopy(LocalNode):
         try:
             message = msg.decode_from_host(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise WireError("protocol", f"what the process that runs the node said can't be read: {error}") from error
+            raise WireError("protocol", f"can't decode a message of the node process: {error}") from error
         match message:
             case msg.Entries(first, commands):
                 self._apply(first, commands)

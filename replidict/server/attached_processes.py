@@ -16,7 +16,6 @@ Rules:
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import socket
@@ -51,6 +50,7 @@ from replidict.storage.log import LOG_RETAIN_BYTES
 from replidict.threads import Latch, Workers
 from replidict.transport import unix
 from replidict.transport.framing import WireError
+from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
 from replidict.version import LEVEL
 
 logger = Logger(__name__)
@@ -64,8 +64,6 @@ ATTACHED = "attached processes"
 CHUNK_BYTES = 256 * 1024
 CATCH_UP = 4
 STANDING_EVERY = 1.0
-ACCEPT_PAUSE = 1.0
-"""How long to stop accepting connections after the process has run out of file descriptors or memory, in seconds."""
 
 
 class NodeProcess(logging.Handler):
@@ -96,7 +94,7 @@ class _Process:
         self.connection: unix.UnixConnection
         self.pid = pid
         self.accepted = False
-        """Whether the process was told `Attached`."""
+        """Whether `Attached` was sent to the process."""
         self.attached = 0
         """0 until the process begins to use the dict: before that, it is only connected. Then, processes that attached
         earlier have lower numbers."""
@@ -183,7 +181,7 @@ class AttachedProcesses:
         try:
             sock = unix.accept(self._listener)
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+            if error.errno in OUT_OF_DESCRIPTORS:
                 # Stop polling for a while. The connection stays in the backlog, so the poller would report it again at
                 # once.
                 engine.poller.unsubscribe(fd)
@@ -197,7 +195,7 @@ class AttachedProcesses:
             return
         if uid != user_id() or len(self._processes) >= 2 * MOST:
             why = "too many are connected" if uid == user_id() else "only this node's own user may attach"
-            self._node.engine.state.warn("attaching", f"refused process {pid} of user {uid}: {why}")
+            engine.state.warn("attaching", f"refused process {pid} of user {uid}: {why}")
             sock.close()
             return
         process = _Process(pid)
@@ -213,9 +211,9 @@ class AttachedProcesses:
         try:
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise WireError("protocol", f"no message of this release: {error}") from error
+            raise WireError("protocol", f"not a message of this release: {error}") from error
         if not process.attached and not isinstance(message, msg.Attach | msg.Leave | msg.GiveWay):
-            raise WireError("protocol", "it has not said who it is")
+            raise WireError("protocol", "it has sent a message before attaching")
         match message:
             case msg.Forward(command):
                 self._forward(process, command)
@@ -245,10 +243,8 @@ class AttachedProcesses:
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
-            why = (
-                f"{self._directory}: {MOST} processes have this dict open, and no more can share it. Close some of them"
-            )
-            self._say(process, msg.AttachRefused(why, try_again=True))
+            why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
+            self._say(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
             return
         if message.version != msg.VERSION:
             why = (
@@ -285,9 +281,9 @@ class AttachedProcesses:
         try:
             decoded = cmd.decode(command)
         except (ValueError, RecursionError) as error:
-            raise WireError("protocol", f"no command of this release: {error}") from error
+            raise WireError("protocol", f"not a command of this release: {error}") from error
         if not isinstance(decoded, cmd.Batch | cmd.OpenSession):
-            raise WireError("protocol", "a command that only a leader may say")
+            raise WireError("protocol", "it has sent a command that only a leader may append")
         if isinstance(decoded, cmd.Batch):
             process.note_leases(decoded)
         process.commands.append(command)
@@ -325,7 +321,7 @@ class AttachedProcesses:
         if not self._processes:
             return
         self._notice_gone()
-        self._look_at_status(now)
+        self._report_status(now)
         self._pass_lines()
         for process in self._processes.values():
             if process.attached:
@@ -377,7 +373,7 @@ class AttachedProcesses:
             while lines and process.takes_lines and not (process.connection.full or process.connection.dead):
                 self._say(process, lines.popleft())
 
-    def _look_at_status(self, now: float) -> None:
+    def _report_status(self, now: float) -> None:
         """Have the node's status sent to all processes if it has changed, and otherwise every `STANDING_EVERY`
         seconds."""
         node, engine = self._node, self._node.engine
@@ -414,7 +410,7 @@ class AttachedProcesses:
         attached = [each for each in self._processes.values() if each.attached]
         if self._node_process is not None and attached:
             # If work must be done only once per machine, programs written for 0.2.0 do it in the process whose
-            # `sharing` is "host". So one process is told that it is the host: the one that attached first.
+            # `sharing` is "host". So the status says "host" in one process: the one that attached first.
             host = min(attached, key=attrgetter("attached"))
             host.status = msg.encode(replace_in(standing, status=replace(status, sharing="host")))
 
@@ -508,7 +504,7 @@ class AttachedProcesses:
 
     def close(self, failure: ReplidictError) -> None:
         """Disconnect all processes, because the node has stopped. They keep their leases and look for another node
-        process. If the node process has failed, they are told why."""
+        process. If the node process has failed, send them the reason."""
         self._node.after_step = None
         if self._node_process is not None and not isinstance(failure, ClosedError):
             text = f"{self._node.engine.address}: the node has stopped: {failure}"

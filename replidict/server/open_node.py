@@ -90,7 +90,7 @@ class StopCallbacks:
             try:
                 callback(failure)
             except Exception:
-                logger.exception("a callback of on_stop raised")
+                logger.exception("an on_stop callback raised an exception")
 
 
 # -- regular work -----------------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ class OpenNode:
             log_retain = 0 if security is None and not shared else options.log_retain
             store = self._open_store(settings, join, log_retain, cleanup)
             network = NoTransport if security is None else _network(store.identity, settings, security, cleanup)
-            self.node = RaftNode(
+            self.node = self.bare_node = RaftNode(
                 store,
                 codec=codec,
                 options=options,
@@ -207,7 +207,6 @@ class OpenNode:
                 snapshot_directory=directory.path,
                 wake=self._wake,
             )
-            self.bare_node = self.node
             self.address, self.path = store.identity.address, directory.path
             self._check_founders(settings.founders)
             self.node.recover()

@@ -42,6 +42,7 @@ from replidict.status import Member, Status
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.threads import OWN_THREADS, Latch, clock, in_node_thread, in_own_thread
 from replidict.transport import unix
+from replidict.transport.sockets import OUT_OF_DESCRIPTORS
 from replidict.version import THIS
 
 # -- attached admin ---------------------------------------------------------------------------------------------------
@@ -77,8 +78,7 @@ class AttachedAdmin:
     def change(self, change: Change, seconds: float) -> None:
         """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the host doesn't
         answer."""
-        said = self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds)
-        if said is None:
+        if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
             raise OutcomeUnknown(
                 "the process that runs the node has ended, or does not answer, so this change of the members may or "
                 "may not be made: see members()"
@@ -169,7 +169,7 @@ LOOK_AGAIN = 0.1
 LEAVE_WITHIN = 3.0
 """How long `close` waits until the node process has released the directory, in seconds."""
 
-USED_UP = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EAGAIN}
+USED_UP = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
 """The `errno` values for a lack of resources. Such an error may be temporary."""
 
 

@@ -82,10 +82,8 @@ class SupersedeNotifier(OwnThread):
         me = self._node.store.identity
 
         def said(number: int, timeout: float) -> SupersedeRequest:
-            return SupersedeRequest(
-                number, timeout, old.cluster_id, old.node_id, old.address, old.index,
-                me.cluster_id, me.address, old.at,
-            )  # fmt: skip
+            was = old.cluster_id, old.node_id, old.address, old.index
+            return SupersedeRequest(number, timeout, *was, me.cluster_id, me.address, old.at)
 
         while not self._stopping.is_set:
             try:

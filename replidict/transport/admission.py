@@ -115,8 +115,8 @@ class Clients:
     def gone(self, number: int) -> None:
         """Remove a client that was disconnected."""
         client = self._clients.pop(number)
-        self._bytes -= sum(asked.size for asked in client.under_way.values())
         for asked in client.under_way.values():
+            self._bytes -= asked.size
             self.on_over(number, asked.request)
 
     def hear(self, number: int, request: Request, now: float) -> None:
@@ -130,9 +130,8 @@ class Clients:
         elif self.on_request is None:
             self._send_away(client.connection, "this node is not ready yet: try again")
         else:
-            client.under_way[request.id] = PendingRequest(
-                request, size, now + request.timeout if request.timeout else float("inf")
-            )
+            begin_by = now + request.timeout if request.timeout else float("inf")
+            client.under_way[request.id] = PendingRequest(request, size, begin_by)
             self._bytes += size
             client.since = now
             self.on_request(number, request)
@@ -164,7 +163,7 @@ class Clients:
                 victim.connection.session.forget()
                 self._send_away(victim.connection, "too much is asked at once, by several: try again")
             else:
-                self._drop(victim.connection, "stalled", "too much waits for it, and for others")
+                self._drop(victim.connection, "stalled", "the unsent answers to all clients take too much memory")
 
     def waits(self, number: int, request_id: int) -> bool:
         """Whether this client is still waiting for an answer to this request. Can be called from any thread."""
@@ -189,7 +188,7 @@ class Clients:
             return client.since + STALL_MAX, "stalled", "it does not take its answers"
         if connection.session.held:
             return connection.heard_at + STALL_MAX, "stalled", "it stopped in the middle of what it asks"
-        return client.since + IDLE_MAX, "dropped", "it asks nothing"
+        return client.since + IDLE_MAX, "dropped", "it is idle"
 
     def needs_pings(self, number: int) -> bool:
         """Whether a client is waiting for an answer."""

@@ -373,7 +373,7 @@ class WireSession:
         try:
             said = decode_handshake(body)
         except _UNDECODABLE as error:
-            raise WireError("protocol", "the peer sent something else than a handshake") from error
+            raise WireError("protocol", "the peer sent something other than a handshake") from error
         if isinstance(said, Refused):
             # accept only these codes: others, such as `ended`, have a special meaning on this side
             code = said.code if said.code in _REFUSALS else "refused"
@@ -404,7 +404,7 @@ class WireSession:
         elif not calling:
             self._check_name(hello.address)
         elif hello.address != self._called:
-            self._refuse("address", f"who answers at {self._called} calls itself {it}: spell addresses the same on "
+            self._refuse("address", f"the node at {self._called} calls itself {it}: spell addresses the same on "
                          "every node, and check DNS")  # fmt: skip
         self.peer = hello
 
@@ -424,7 +424,7 @@ class WireSession:
     def _check_proof(self, proof: Hello | Proof) -> None:
         """Authenticate the peer, and check whether it may connect."""
         if not isinstance(proof, Proof) or self.peer is None:
-            raise WireError("protocol", "the peer sent something else than its proof")
+            raise WireError("protocol", "the peer sent something other than its proof")
         if not hmac.compare_digest(proof.mac, self._proofs[1]):
             one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
             self._refuse("secret", f"{one} and {other} were given different secrets: give every node the same secret=")

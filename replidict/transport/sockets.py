@@ -7,7 +7,7 @@ import logging
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from pysyncobj.node import Node
@@ -81,7 +81,8 @@ ACCEPTS_PER_POLL = 16
 ACCEPT_PAUSE = 1.0  # how long to stop accepting connections when file descriptors run out, in seconds
 FRAME_OVERHEAD = 64  # how many bytes a queued frame takes in memory in addition to its contents
 
-_OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+"""The `errno` values of a process that has run out of file descriptors, or of memory for another socket."""
 
 
 class SocketConnection:
@@ -214,13 +215,13 @@ class Listener:
             try:
                 sock, remote = listener.accept()
             except OSError as error:
-                if error.errno in _OUT_OF_DESCRIPTORS:
+                if error.errno in OUT_OF_DESCRIPTORS:
                     # Stop polling for a while: the connection stays in the listen backlog, so every poll would report
                     # it again.
                     for watched in self._sockets:
                         self._poller.unsubscribe(watched)
                     self._again = self._clock() + ACCEPT_PAUSE
-                    self._log_throttle.log("accept", self._clock(), f"can't take calls: {error.strerror}")
+                    self._log_throttle.log("accept", self._clock(), f"can't accept connections: {error.strerror}")
                 return
             try:
                 sock.setblocking(False)
@@ -271,39 +272,41 @@ def _warn_if_only_here(address: str, listening: list[str]) -> None:
     host, _ = split_address(address)
     if not is_loopback(host) and all(map(is_loopback, listening)):
         logger.warning(
-            "%s: on this machine the name %s stands for %s, which no other machine reaches: mend what the name stands "
-            "for (Debian has a line with 127.0.1.1 in /etc/hosts), or give an address that the others reach",
+            "%s: on this machine the name %s stands for %s, which no other machine reaches: make the name resolve to "
+            "another address (Debian has a line with 127.0.1.1 in /etc/hosts), or give one that the others reach",
             address, host, ", ".join(listening),
         )  # fmt: skip
 
 
-def _listener(family: socket.AddressFamily, target: Any) -> socket.socket:
-    sock = open_closed_in_child(lambda: socket.socket(family, socket.SOCK_STREAM))
+@contextmanager
+def closed_on_error(sock: socket.socket) -> Iterator[socket.socket]:
+    """Yield a socket that is being set up. Close it if the block raises, and otherwise leave it open."""
     try:
+        yield sock
+    except BaseException:
+        sock.close()
+        raise
+
+
+def _listener(family: socket.AddressFamily, target: Any) -> socket.socket:
+    with closed_on_error(open_closed_in_child(lambda: socket.socket(family, socket.SOCK_STREAM))) as sock:
         listen_alone(sock)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, target[0] != "::")  # `::` also accepts IPv4
         sock.setblocking(False)
         sock.bind(target)
         sock.listen(128)
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 
 def dial(target: Target, timeout: float = 0.0) -> socket.socket:
     """Return a socket that is connected to `target` or, without a timeout, still connecting. Raises `OSError` if that
     fails, or `TimeoutError` after `timeout` seconds."""
-    sock = closed_in_child(socket.socket(target[0], socket.SOCK_STREAM))
-    try:
+    with closed_on_error(closed_in_child(socket.socket(target[0], socket.SOCK_STREAM))) as sock:
         sock.settimeout(timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with suppress(BlockingIOError, InterruptedError):
             sock.connect(target[1])
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 
@@ -456,7 +459,9 @@ class Traffic:
         if not count:
             self.fail(connection, "ended", "the other side closed it")
             return
-        if connection.parting and _is_deaf(connection):
+        # Data on a connection that is about to be closed is ignored, except for the first message of an authenticated
+        # node that is not a member.
+        if connection.parting and connection.session.farewell is None:
             return
         connection.heard_at = self._clock()
         try:
@@ -465,7 +470,7 @@ class Traffic:
                     connection.hear(event)
                 else:
                     self._heard(connection, event)
-                if connection.dead or (connection.parting and _is_deaf(connection)):
+                if connection.dead or (connection.parting and connection.session.farewell is None):
                     return
         except WireError as error:
             self.say(connection)
@@ -491,9 +496,3 @@ class Traffic:
 
     def _subscribe(self, connection: SocketConnection) -> None:
         self._poller.subscribe(connection.fd, self._on_event, _READ | (_WRITE if connection.wants_write else 0))
-
-
-def _is_deaf(connection: SocketConnection) -> bool:
-    """Whether to ignore received data, because the connection is about to be closed. If the other side is an
-    authenticated node that is not a member, its first message is still read."""
-    return connection.parting and connection.session.farewell is None

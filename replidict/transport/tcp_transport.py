@@ -106,7 +106,6 @@ class TcpTransport(Transport):
         self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle)
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
-        self._ping = frame(PING, self._tag_bytes)
         self.clients = Clients(
             self._traffic.queue, self._send_and_close, self._traffic.fail, self._tag_bytes, max_frame_bytes
         )
@@ -133,13 +132,13 @@ class TcpTransport(Transport):
         peer = self._peers.pop(node.id, None)
         self._dialing.probes.pop(node.id, None)
         if peer is not None and peer.calling is not None:
-            self._traffic.fail(peer.calling, "dropped", "it is no member any more")
+            self._traffic.fail(peer.calling, "dropped", "it is no longer a member")
 
     def close_peer(self, node: Node) -> None:
         """Disconnect a node. It may connect again immediately."""
         peer = self._peers.get(node.id)
         if peer is not None and peer.live is not None:
-            connection = peer.live
+            connection = peer.live  # if sending fails, `peer.live` becomes None
             self._traffic.queue(connection, frame(CLOSE, self._tag_bytes))
             self._traffic.fail(connection, "dropped", "closed by this node")
 
@@ -150,7 +149,7 @@ class TcpTransport(Transport):
             if peer.node.id in self._cut:
                 self.close_peer(peer.node)
                 if peer.calling is not None:
-                    self._traffic.fail(peer.calling, "dropped", "there is no way to it")
+                    self._traffic.fail(peer.calling, "dropped", "it is cut off")
         self._tick_by(float("-inf"))
 
     def post(self, address: str, message: Message) -> bool:
@@ -179,7 +178,7 @@ class TcpTransport(Transport):
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
         self._encoded = (None, b"")
-        self._bury()
+        self._close_failed()
         for address in self._dialing.take_refused():
             self._engine.peer_refused(address)
         paused = now - self._last_tick - PING_INTERVAL
@@ -206,7 +205,7 @@ class TcpTransport(Transport):
                 self._wake = min(self._wake, peer.due)
         self._log_throttle.tick(now)
         self._security.warn_of_end(self._me.address, now)
-        self._bury()
+        self._close_failed()
 
     @property
     def certificate_ends(self) -> float | None:
@@ -229,7 +228,7 @@ class TcpTransport(Transport):
         self._listener.close()
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
-        self._bury()
+        self._close_failed()
         self.due = self._wake = float("inf")
         self._dialing.close()
 
@@ -271,7 +270,7 @@ class TcpTransport(Transport):
             return
         peer = self._peers.get(session.peer.address) if session.peer is not None else None
         if peer is None or peer.node.id in self._cut:
-            self._traffic.fail(connection, "dropped", "it is no member any more" if peer is None else "no way to it")
+            self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
         address = peer.node.id
         if peer.live is not None:
@@ -368,7 +367,7 @@ class TcpTransport(Transport):
         key = who if proven else connection.remote
         self._log_throttle.log(key, self._clock(), f"refused a connection from {who}: {text}")
 
-    def _bury(self) -> None:
+    def _close_failed(self) -> None:
         """Close failed connections, and tell the engine about them."""
         for connection in self._traffic.close_failed():
             if connection.node is not None and self._announced.get(connection.node.id) is connection:
@@ -393,7 +392,7 @@ class TcpTransport(Transport):
             return
         if awaited and not connection.wants_write:  # otherwise the queued data shows that this node is alive
             if now >= connection.sent_at + PING_INTERVAL:
-                self._traffic.queue(connection, self._ping)
+                self._traffic.queue(connection, frame(PING, self._tag_bytes))
             due = min(due, connection.sent_at + PING_INTERVAL)
         self._wake = min(self._wake, due)
 

@@ -30,6 +30,7 @@ from replidict.operating_system import DIRECTORY, user_id
 from replidict.options import FRAME_MAX
 from replidict.threads import clock
 from replidict.transport.framing import FrameReader, WireError, frame
+from replidict.transport.sockets import closed_on_error
 
 NAME = "attach"
 """The name of the socket in a node's directory."""
@@ -69,34 +70,26 @@ def listen(directory: Path) -> socket.socket:
     directory. Raises `OSError` if the socket can't be created."""
     made = f"{NAME}.new"
     (directory / made).unlink(missing_ok=True)
-    sock = _socket()
-    try:
+    with closed_on_error(_socket()) as sock:
         with _short(directory, made) as path:
             sock.bind(path)
         os.chmod(directory / made, 0o600)
         sock.setblocking(False)
         sock.listen(BACKLOG)
         os.rename(directory / made, directory / NAME)  # rule 2
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 
 def call(directory: Path) -> socket.socket:
     """Connect to the process that listens in a directory. Raises `OSError` if there is none, or `StorageError` if
     another user runs it."""
-    sock = _socket()
-    try:
+    with closed_on_error(_socket()) as sock:
         sock.setblocking(False)
         with _short(directory, NAME) as path:
             sock.connect(path)
         uid, _ = peer_of(sock)
         if uid != user_id():
             raise StorageError(f"{directory / NAME} is another user's ({uid}): share a directory of your own")
-    except BaseException:
-        sock.close()
-        raise
     return sock
 
 
@@ -205,7 +198,7 @@ class UnixConnection:
         except BlockingIOError:
             pass
         except (OSError, WireError) as error:
-            self.dead, self.why = True, str(error)
+            self.end(str(error))
 
     def send(self, body: bytes) -> None:
         """Send a frame now, or queue it until the operating system accepts it."""
@@ -233,7 +226,7 @@ class UnixConnection:
         except (BlockingIOError, BrokenPipeError, ConnectionResetError):
             pass  # if the other end has closed the connection, `_read` notices that after reading its last frames
         except OSError as error:
-            self.dead, self.why = True, str(error)
+            self.end(str(error))
         if self._writes != bool(self._frames) and not self.dead:
             self._writes = not self._writes
             self._watch()
