@@ -19,18 +19,16 @@ from replidict.protocol.peer_messages import AppendEntries, Entry
     [[(8, 3), (10, 3)], [(9, 3)], [(7, 3)], [(8, 3), (9, 2)], [(8, 4)], [(8, 1)]],
     ids=["a gap", "a gap before", "one too early", "terms that fall", "a term to come", "below the one before"],
 )
-def test_entries_that_do_not_follow_are_no_message(entries: list[tuple[int, int]]) -> None:
+def test_entries_that_do_not_follow_are_refused(entries: list[tuple[int, int]]) -> None:
     """Entries that can't be in any leader's log are refused when the message is decoded, so they reach neither log nor
     disk."""
-    held = [Entry(index, term, cmd.NO_OP) for index, term in entries]
-    data = peer_messages.encode(AppendEntries(3, 7, 2, 7, []))
-    fields = msgspec.msgpack.decode(data)
-    fields[5] = held
+    fields = msgspec.msgpack.decode(peer_messages.encode(AppendEntries(3, 7, 2, 7, [])))
+    fields[5] = [Entry(index, term, cmd.NO_OP) for index, term in entries]
     with pytest.raises(msgspec.ValidationError, match="can't follow"):
         peer_messages.decode(msgspec.msgpack.encode(fields))
 
 
-def test_entries_that_follow_are_a_message() -> None:
+def test_entries_that_follow_are_decoded() -> None:
     """Entries that a leader can send are decoded unchanged."""
     said = AppendEntries(3, 7, 2, 7, [Entry(8, 2, cmd.NO_OP), Entry(9, 3, cmd.NO_OP)])
     assert peer_messages.decode(peer_messages.encode(said)) == said
@@ -61,60 +59,47 @@ def refused(kind: inspect.Type) -> list[Any]:
             whole = [["x:1"] * (peer_messages.MEMBERS_MAX + 1)] if isinstance(kind.item_type, inspect.StrType) else []
             return whole + [[bad] for bad in refused(kind.item_type)]
         case inspect.DictType():
-            value = [7, 0.5] if isinstance(kind.value_type, inspect.TupleType) else "x"
+            value = good(kind.value_type)
             names = [f"n{number}:1" for number in range(peer_messages.MEMBERS_MAX + 1)]
             return [dict.fromkeys(names, value), *({bad: value} for bad in refused(kind.key_type)),
                     *({"n1:1": bad} for bad in refused(kind.value_type))]  # fmt: skip
         case inspect.TupleType():
-            good = [7, 0.5]
-            return [[*good[:at], bad, *good[at + 1 :]] for at, each in enumerate(kind.item_types)
-                    for bad in refused(each)]  # fmt: skip
+            return one_replaced(good(kind), dict(enumerate(kind.item_types)))
         case inspect.UnionType():
             return [bad for each in kind.types for bad in refused(each)]
         case inspect.StructType():
-            return [[kind.tag, *bad] for bad in fields_refused(kind)]
+            fields = enumerate(kind.fields, 0 if kind.tag is None else 1)
+            # A prefix may be as long as a key, and counts towards the client's limit.
+            return one_replaced(good(kind), {at: field.type for at, field in fields if field.name != "prefix"})
     return []
+
+
+def one_replaced(values: list[Any], kinds: dict[int, inspect.Type]) -> list[list[Any]]:
+    """Return copies of `values`, each with one value that must be refused. `kinds` has their types, by position."""
+    return [[*values[:at], bad, *values[at + 1 :]] for at, kind in kinds.items() for bad in refused(kind)]
+
+
+GOOD = {
+    inspect.IntType: 7, inspect.FloatType: 0.5, inspect.BoolType: True, inspect.BytesType: b"bytes",
+    inspect.StrType: "n1:1", inspect.ListType: [], inspect.DictType: {},
+}  # fmt: skip
+GOOD_FIELDS = {"voters": ["n1:1"], "offset": 0, "total_bytes": 10}
+"""Values for the fields that a message checks together."""
 
 
 def good(kind: inspect.Type) -> Any:
     """Return a value that a field of this type accepts."""
     match kind:
-        case inspect.IntType():
-            return 7
-        case inspect.FloatType():
-            return 0.5
-        case inspect.BoolType():
-            return True
-        case inspect.BytesType():
-            return b"bytes"
-        case inspect.StrType():
-            return "n1:1"
-        case inspect.ListType():
-            return []
-        case inspect.DictType():
-            return {}
         case inspect.LiteralType():
             return kind.values[0]
         case inspect.UnionType():
             return good(kind.types[0])
         case inspect.StructType():
-            return [kind.tag, *(good(field.type) for field in kind.fields)]
-    raise AssertionError(kind)
-
-
-def fields_refused(kind: inspect.StructType) -> list[list[Any]]:
-    """Return lists of the struct's fields, each with one value that must be refused."""
-    fine = [good(field.type) for field in kind.fields]
-    names = [field.name for field in kind.fields]
-    for name, value in {"voters": ["n1:1"], "offset": 0, "total_bytes": 10}.items():
-        if name in names:
-            fine[names.index(name)] = value
-    return [
-        [*fine[:at], bad, *fine[at + 1 :]]
-        for at, field in enumerate(kind.fields)
-        if field.name != "prefix"  # may be as long as a key, and counts towards the client's limit
-        for bad in refused(field.type)
-    ]
+            tag = [] if kind.tag is None else [kind.tag]
+            return [*tag, *(GOOD_FIELDS.get(field.name, good(field.type)) for field in kind.fields)]
+        case inspect.TupleType():
+            return [good(each) for each in kind.item_types]
+    return GOOD[type(kind)]
 
 
 KINDS = [*get_args(peer_messages.Message), *get_args(client_messages.Request)]
@@ -125,14 +110,14 @@ def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
     """No field of a message or request accepts an impossible number or time, or a name or list of unlimited length."""
     decode = peer_messages.decode if kind in get_args(peer_messages.Message) else client_messages.decode_request
     struct = inspect.type_info(kind)
-    assert isinstance(struct, inspect.StructType)
-    for fields in fields_refused(struct):
+    assert isinstance(decode(msgspec.msgpack.encode(good(struct))), kind)
+    for fields in refused(struct):
         with pytest.raises(msgspec.ValidationError):
-            decode(msgspec.msgpack.encode([struct.tag, *fields]))
+            decode(msgspec.msgpack.encode(fields))
             pytest.fail(f"{fields}")
 
 
-def test_pieces_are_of_the_file() -> None:
+def test_a_piece_lies_within_its_file() -> None:
     """A piece of a snapshot that extends beyond the end of the file is refused."""
     piece = peer_messages.SnapshotPiece(1, 2, 1, "id", 10, b"", 8, b"xy")
     assert peer_messages.decode(peer_messages.encode(piece)) == piece
