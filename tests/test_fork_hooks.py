@@ -7,6 +7,7 @@ import os
 import socket
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import Mock, call
@@ -50,8 +51,12 @@ def test_lock_of_a_directory(tmp_path: Path) -> None:
         Directory(tmp_path / "d").close()
 
 
-def test_address() -> None:
-    """When a node is closed, its address can be used again, even if a child that was forked meanwhile still runs."""
+@pytest.mark.parametrize("closed_already", [0, 30])  # many, because a child closes descriptors in any order
+def test_address(closed_already: int) -> None:
+    """When a node is closed, its address can be used again, even if a child that was forked meanwhile still runs. That
+    is also true if the child can't close other descriptors, because the program has already closed them."""
+    fail = Mock(side_effect=OSError(errno.EBADF, "Bad file descriptor"))
+    _kept = [open_closed_in_child(lambda: Mock(close=fail)) for _ in range(closed_already)]
     (address,) = free_addresses(1)
     sockets = tcp_connection.listening(address)
     with child():
@@ -85,23 +90,16 @@ def test_accepting_waits_for_no_other_thread(tmp_path: Path) -> None:
 
     def open_slowly() -> socket.socket:
         begun.set()
-        assert over.wait(60)
+        assert over.wait(10)
         return socket.socket()
 
-    opening = threading.Thread(target=lambda: open_closed_in_child(open_slowly).close())
-    opening.start()
-    assert begun.wait(60)
-    releasing = threading.Timer(10, over.set)
-    releasing.start()
-    try:
+    with ThreadPoolExecutor(1) as pool:
+        opening = pool.submit(open_closed_in_child, open_slowly)
+        assert begun.wait(60)
         with pytest.raises(BlockingIOError):
             unix.accept(listener)
-        assert not over.is_set()
-    finally:
-        releasing.cancel()
         over.set()
-        opening.join()
-    for sock in (unix.accept(listener), caller, listener):
+    for sock in (opening.result(), unix.accept(listener), caller, listener):
         sock.close()
 
 
@@ -132,23 +130,3 @@ def test_the_end_of_a_child_comes_after_its_threads(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(threading, "main_thread", lambda: Mock(is_alive=lambda: False))
     fork_hooks._begin_end(end)
     assert end.method_calls == [call.start(), call.run()]
-
-
-class ClosedAlready:
-    """An object whose descriptor the program has already closed."""
-
-    def close(self) -> None:
-        raise OSError(errno.EBADF, "Bad file descriptor")
-
-
-def test_a_descriptor_that_is_already_closed() -> None:
-    """If a child can't close a descriptor, because the program has already closed it, it still closes the others."""
-    gone = [open_closed_in_child(ClosedAlready) for _ in range(30)]  # 30, because they are closed in any order
-    (address,) = free_addresses(1)
-    listening = tcp_connection.listening(address)
-    with child():
-        for sock in listening:
-            sock.close()
-        for sock in tcp_connection.listening(address):
-            sock.close()
-    assert len(gone) == 30

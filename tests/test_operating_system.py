@@ -15,18 +15,8 @@ from pathlib import Path
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.operating_system import (
-    BINARY,
-    clock,
-    listen_alone,
-    lock,
-    pipe,
-    read_at,
-    socket_error,
-    sync,
-    unlock,
-    write_at,
-)
+from replidict.operating_system import BINARY, clock, lock, pipe, read_at, socket_error, sync, unlock, write_at
+from replidict.transport import sockets
 
 
 @pytest.fixture
@@ -38,7 +28,7 @@ def twice(tmp_path: Path) -> Iterator[tuple[int, int]]:
         os.close(each)
 
 
-def test_a_lock_is_for_one(twice: tuple[int, int]) -> None:
+def test_a_lock_is_exclusive(twice: tuple[int, int]) -> None:
     """Locking a file that is already locked fails at once, and works once the first lock is released."""
     first, second = twice
     lock(first)
@@ -71,18 +61,12 @@ def test_a_pipe_wakes_a_poll() -> None:
 
 
 def _listener(port: int) -> socket.socket:
-    sock = socket.socket()
-    try:
-        listen_alone(sock)
-        sock.bind(("127.0.0.1", port))
-        sock.listen()
-    except BaseException:
-        sock.close()
-        raise
+    sock = sockets._listener(socket.AF_INET, ("127.0.0.1", port))
+    sock.setblocking(True)
     return sock
 
 
-def test_one_listens_on_a_port() -> None:
+def test_only_one_socket_listens_on_a_port() -> None:
     """Two sockets can't listen on one port, but a port can be used again while old connections to it are in
     TIME_WAIT."""
     with _listener(0) as first:
@@ -96,7 +80,7 @@ def test_one_listens_on_a_port() -> None:
     _listener(port).close()
 
 
-def test_an_error_of_a_socket_has_words() -> None:
+def test_an_error_of_a_socket_has_a_message() -> None:
     """The error of a socket has a message that explains it in the log."""
     error = socket_error(errno.ECONNREFUSED)
     assert isinstance(error, ConnectionRefusedError)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 from pysyncobj.node import Node
@@ -43,7 +44,7 @@ def test_a_peer_that_lives(net: Net) -> None:
     serves(net, [one, two])
 
 
-def test_silence_is_not_told(net: Net) -> None:
+def test_a_silent_peer_is_not_reported_as_ended(net: Net) -> None:
     """A peer that hangs counts neither as having closed its connection nor as refusing new ones."""
     one, two = net.mesh(2, "plain")
     net.hosts.remove(one)
@@ -53,63 +54,40 @@ def test_silence_is_not_told(net: Net) -> None:
     assert (two.closed, two.refused) == ([], [])
 
 
-def told(monkeypatch: pytest.MonkeyPatch, *targets: Callable[[], socket.socket]) -> bool:
+def probed(monkeypatch: pytest.MonkeyPatch, *targets: Callable[[], socket.socket]) -> bool:
     """Whether `refuses` is true for a name with these addresses."""
-    monkeypatch.setattr(dialing, "look_up", lambda host, port: list(range(len(targets))))
-    monkeypatch.setattr(dialing, "dial", lambda target, timeout: targets[target]())
+    monkeypatch.setattr(dialing, "look_up", lambda host, port: targets)
+    monkeypatch.setattr(dialing, "dial", lambda target, timeout: target())
     return refuses("localhost", 1)
 
 
-def refusing() -> socket.socket:
-    return sockets.dial((socket.AF_INET, ("127.0.0.1", free_port())), 10.0)
+def dialer(port: int) -> Callable[[], socket.socket]:
+    return lambda: sockets.dial((socket.AF_INET, ("127.0.0.1", port)), 10.0)
 
 
-def has_no_way() -> socket.socket:
-    raise OSError(errno.EAFNOSUPPORT, "no such family")
-
-
-def fails() -> socket.socket:
-    raise OSError(errno.EHOSTUNREACH, "no route")
-
-
-def test_all_that_an_address_stands_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_addresses_of_a_name_must_refuse(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a name has several addresses, all must refuse, except those whose address family this machine doesn't
     support."""
+    unsupported: Callable[[], socket.socket] = Mock(side_effect=OSError(errno.EAFNOSUPPORT, "no such family"))
+    fails: Callable[[], socket.socket] = Mock(side_effect=OSError(errno.EHOSTUNREACH, "no route"))
     with socket.create_server(("127.0.0.1", 0)) as listening:
-
-        def answers() -> socket.socket:
-            return sockets.dial((socket.AF_INET, listening.getsockname()), 10.0)
-
-        assert told(monkeypatch, refusing)
-        assert told(monkeypatch, refusing, refusing)
-        assert told(monkeypatch, refusing, has_no_way)
-        assert not told(monkeypatch, has_no_way)
-        assert not told(monkeypatch, answers)
-        assert not told(monkeypatch, refusing, answers)
-        assert not told(monkeypatch, answers, refusing)
-        assert not told(monkeypatch, fails, refusing)
+        answers, refusing = dialer(listening.getsockname()[1]), dialer(free_port())
+        for targets in ([refusing], [refusing, refusing], [refusing, unsupported]):
+            assert probed(monkeypatch, *targets)
+        for targets in ([unsupported], [answers], [refusing, answers], [answers, refusing], [fails, refusing]):
+            assert not probed(monkeypatch, *targets)
 
 
-def test_who_answers_is_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("accepts", "refused", "attempts"), [(3, True, 4), (ROUNDS, False, ROUNDS)])
+def test_an_address_that_accepts_is_tried_again(
+    monkeypatch: pytest.MonkeyPatch, accepts: int, refused: bool, attempts: int
+) -> None:
     """A process that is ending may close its connections before its listening socket, so an address that accepts is
     tried again, but only a few times."""
-    tried: list[float] = []
-
-    def closes_after(rounds: int) -> bool:
-        tried.clear()
-        with socket.create_server(("127.0.0.1", 0)) as listening:
-            address = listening.getsockname()
-
-            def answers() -> socket.socket:
-                tried.append(0.0)
-                if len(tried) > rounds:
-                    listening.close()
-                return sockets.dial((socket.AF_INET, address), 10.0)
-
-            return told(monkeypatch, answers)
-
-    assert closes_after(3) and len(tried) == 4
-    assert not closes_after(1000) and len(tried) == ROUNDS
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        dials = [dialer(listening.getsockname()[1])] * accepts + [dialer(free_port())]
+        target = Mock(side_effect=lambda: dials.pop(0)())
+        assert (probed(monkeypatch, target), target.call_count) == (refused, attempts)
     assert ROUNDS * ROUND_INTERVAL < 0.2
 
 

@@ -65,7 +65,7 @@ def test_weak_secrets_are_refused(secret: object) -> None:
     assert "1234567" not in str(caught.value)
 
 
-def test_str_and_bytes_secrets_are_one() -> None:
+def test_str_and_bytes_secrets_are_the_same() -> None:
     """The same secret as str and as bytes gives the same key. Another secret or another cluster gives another key."""
     key = security_for("127.0.0.1:7000", None, SECRET, False).stretch("c")
     assert len(key) == 32
@@ -117,10 +117,8 @@ def test_when_a_certificate_ends(tmp_path: Path, year: int) -> None:
     authority.cert_pem.write_to_path(tmp_path / "ca")
     issued = authority.create_child_ca().issue_cert("localhost", not_before=datetime(1990, 1, 1), not_after=ends)
     issued.private_key_and_cert_chain_pem.write_to_path(tmp_path / "node")
-    security = security_for(
-        "localhost:1", TLS(cert=tmp_path / "node", key=tmp_path / "node", ca=tmp_path / "ca"), None, False
-    )
-    assert security.certificate_ends == ends.timestamp()
+    tls = TLS(cert=tmp_path / "node", key=tmp_path / "node", ca=tmp_path / "ca")
+    assert security_for("localhost:1", tls, None, False).certificate_ends == ends.timestamp()
 
 
 @pytest.mark.parametrize(
@@ -191,7 +189,7 @@ def test_encrypted_key_is_refused_without_asking(certificates: Certificates, tmp
     assert "SecurityError" in done.stderr and "locked.key" in done.stderr and "pass phrase" not in done.stderr
 
 
-def test_names_are_several() -> None:
+def test_names_are_an_iterable() -> None:
     """A single str for `names` is refused, because its letters would be taken for names. Any other iterable works."""
     with pytest.raises(ValueError, match="names"):
         TLS(cert="a", key="b", ca="c", names="replidict")  # type: ignore[arg-type]

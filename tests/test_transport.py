@@ -3,7 +3,7 @@ each pair."""
 
 from __future__ import annotations
 
-import os
+import errno
 import random
 import select
 import socket
@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from pysyncobj.node import Node
@@ -25,7 +26,7 @@ from replidict.security import Mode, security_for
 from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.handshake import PING
-from replidict.transport.sockets import SEND_QUEUE_BYTES, Target, connected
+from replidict.transport.sockets import SEND_QUEUE_BYTES, connected
 from tests.wire_nets import (
     MAX_FRAME,
     Host,
@@ -93,32 +94,25 @@ def test_restarted_peer_is_back_within_a_second(
     """While a peer is away, the node neither loops nor logs each attempt to connect. When the peer returns, it is soon
     connected again."""
     one, two = net.mesh(2, "secret")
-    security = net.certificates.security("secret")
-    calls: list[float] = []
-    dial = sockets.dial
-
-    def counted(target: Target) -> socket.socket:
-        calls.append(net.now)
-        return dial(target)
-
-    monkeypatch.setattr(dialing, "dial", counted)
+    dial = Mock(wraps=sockets.dial)
+    monkeypatch.setattr(dialing, "dial", dial)
     net.stop(one)
     net.run(lambda: not two.up)
     caplog.clear()
     net.pass_time(20)
-    assert 20 / 0.55 < len(calls) < 20 / 0.45
+    assert 20 / 0.55 < dial.call_count < 20 / 0.45
     assert len(warnings(caplog)) == 1 and "Connection refused" in caplog.text
-    again = net.host(one.address, [two.address], security)
+    again = net.host(one.address, [two.address])
     assert net.run(lambda: again.up and two.up) < 1.0
     assert two.events == [("+", one.address), ("-", one.address), ("+", one.address)]
     serves(net, [again, two])
     net.stop(two)  # the other way round: now the node that opens the connection comes back
     net.run(lambda: not again.up)
-    back = net.host(two.address, [one.address], security)
+    back = net.host(two.address, [one.address])
     assert net.run(lambda: again.up and back.up) < 1.0
 
 
-def test_a_silent_peer_is_given_up(net: Net) -> None:
+def test_a_silent_peer_is_disconnected(net: Net) -> None:
     """A peer that stops responding is disconnected within seconds, and connected again when it continues."""
     one, two, three = net.mesh(3, "secret")
     net.hosts.remove(two)
@@ -129,7 +123,7 @@ def test_a_silent_peer_is_given_up(net: Net) -> None:
     serves(net, [one, two, three])
 
 
-def test_standing_still_oneself_loses_nobody(net: Net) -> None:
+def test_a_blocked_node_keeps_its_peers(net: Net) -> None:
     """A node whose own thread was blocked does not conclude that its peers were silent."""
     hosts = net.mesh(3, "plain")
     net.now += 10
@@ -174,10 +168,10 @@ def test_dropped_nodes_stay_out(net: Net, caplog: pytest.LogCaptureFixture) -> N
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_first_words(net: Net, mode: Mode) -> None:
-    """A message that the engine sends as soon as it is told of a peer arrives first, on both sides."""
+def test_the_first_message(net: Net, mode: Mode) -> None:
+    """A message that the engine sends as soon as it learns of a peer arrives first, on both sides."""
     peers = addresses(2)
-    hosts = [net.host(p, peers, net.certificates.security(mode)) for p in peers]
+    hosts = [net.host(p, peers, mode) for p in peers]
     for host in hosts:
         host.on_connected = lambda node, host=host: host.send(node.id, TimeoutNow(1))  # type: ignore[misc]
     net.run(lambda: all(host.heard for host in hosts))
@@ -211,7 +205,7 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
 
 
 def test_a_lost_connection_inside_send(net: Net) -> None:
-    """If `send` finds that the connection is lost, it returns False, and the engine is told by `tick`."""
+    """If `send` finds that the connection is lost, it returns False, and `tick` reports the loss to the engine."""
     one, two = net.mesh(2, "plain")
     live(one, two.address).sock.shutdown(socket.SHUT_WR)
     assert not one.send(two, TimeoutNow(1))
@@ -224,11 +218,7 @@ def test_a_lost_connection_inside_send(net: Net) -> None:
 def test_what_the_engine_raises_passes_through(net: Net) -> None:
     """An error in the engine's callback is raised by the poll, because it must stop the node."""
     one, two = net.mesh(2, "plain")
-
-    def fail(node: Node, message: Message) -> None:
-        raise RuntimeError("disk")
-
-    two.on_message = fail
+    two.on_message = Mock(side_effect=RuntimeError("disk"))
     one.send(two, TimeoutNow(1))
     with pytest.raises(RuntimeError, match="disk"):
         net.pass_time(1)
@@ -240,10 +230,7 @@ def test_what_the_engine_raises_passes_through(net: Net) -> None:
 
 
 def test_ipv6(net: Net) -> None:
-    peers = addresses(2, "[::1]")
-    hosts = [net.host(address, peers, net.certificates.security("plain")) for address in peers]
-    net.run(lambda: all(host.up for host in hosts))
-    serves(net, hosts)
+    serves(net, net.mesh(2, "plain", "[::1]"))
 
 
 class Names:
@@ -278,7 +265,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Names:
 def test_a_name_that_can_not_be_resolved(net: Net, names: Names, host: str) -> None:
     """The constructor raises an error that says why it can't listen, and leaves nothing open."""
     with pytest.raises(ReplidictError, match="can't be resolved"):
-        net.host(f"{host}:7000", [], net.certificates.security("secret"))
+        net.host(f"{host}:7000", [])
 
 
 def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: pytest.LogCaptureFixture) -> None:
@@ -286,7 +273,7 @@ def test_a_name_that_only_this_machine_reaches(net: Net, names: Names, caplog: p
     names.known["me.test"] = ["127.0.1.1", "127.0.0.1"]
     for host in ("127.0.0.1", "me.test"):
         assert warnings(caplog) == []
-        net.host(f"{host}:{free_port()}", [], net.certificates.security("secret"))
+        net.host(f"{host}:{free_port()}", [])
     (line,) = warnings(caplog)
     assert "me.test stands for 127.0.1.1, 127.0.0.1, which no other machine reaches" in line
 
@@ -295,14 +282,13 @@ def test_names_may_change_their_address(net: Net, names: Names) -> None:
     """A peer's name is looked up for each attempt to connect, so a peer that has moved is found again."""
     names.known |= {"a.test": ["127.0.0.1"], "b.test": ["127.0.0.1"]}
     a, b = f"a.test:{free_port()}", f"b.test:{free_port()}"
-    security = net.certificates.security("secret")
-    one, two = net.host(a, [b], security), net.host(b, [a], security)
+    one, two = net.host(a, [b]), net.host(b, [a])
     net.run(lambda: one.up and two.up)
     net.stop(one)
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]  # the first one is dead: the other is tried at once
     net.run(lambda: not two.up)
     names.known["a.test"] = ["127.0.0.2"]
-    moved = net.host(a, [b], security)
+    moved = net.host(a, [b])
     names.known["a.test"] = ["127.0.0.9", "127.0.0.2"]
     net.run(lambda: moved.up and two.up)
     serves(net, [moved, two])
@@ -312,8 +298,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
     """The node goes on while another thread looks up a name. If the lookup takes long, a warning is logged."""
     names.answers.clear()
     one, two = addresses(2, "localhost")
-    security = net.certificates.security("secret")
-    hosts = [net.host(address, [one, two, "a.test:7000"], security) for address in (one, two)]
+    hosts = [net.host(address, [one, two, "a.test:7000"]) for address in (one, two)]
     net.run(lambda: all(host.up for host in hosts))
     net.pass_time(4)
     assert warnings(caplog) == []
@@ -331,7 +316,7 @@ def test_a_hanging_resolver_blocks_nothing(net: Net, names: Names, caplog: pytes
 def test_destroy_waits_for_a_lookup(net: Net, names: Names) -> None:
     """`destroy` waits for a lookup in progress, so that no thread outlives the node."""
     names.answers.clear()
-    host = net.host(f"localhost:{free_port()}", ["a.test:7000"], net.certificates.security("secret"))
+    host = net.host(f"localhost:{free_port()}", ["a.test:7000"])
     net.pass_time(0.1)
     assert "replidict-lookup" in {thread.name for thread in threading.enumerate()}
     released = threading.Timer(0.1, names.answers.set)
@@ -351,7 +336,7 @@ def test_loopback_nodes_call_no_one_elsewhere(
     assert len(warnings(caplog)) == 1 and "not a loopback address" in caplog.text
 
 
-def test_a_socket_connected_to_itself_is_none() -> None:
+def test_a_socket_connected_to_itself_is_refused() -> None:
     """TCP can connect a port to itself. Such a connection is refused, because it would keep the peer from binding its
     port."""
     with socket.socket() as sock:
@@ -365,7 +350,7 @@ def test_a_socket_connected_to_itself_is_none() -> None:
 def test_the_lesser_address_calls_when_it_is_not_called(net: Net) -> None:
     """If the node with the greater address does not connect, the other one does, and they keep that one connection."""
     peers = addresses(2)
-    one, two = (net.host(p, peers, net.certificates.security("secret")) for p in peers)
+    one, two = (net.host(p, peers) for p in peers)
     release = held_back(two)
     assert net.run(lambda: one.up and two.up) > MISSED_CALL
     release()
@@ -393,11 +378,11 @@ def one_event(host: Host, rng: random.Random) -> None:
 
 def test_simultaneous_calls_settle(net: Net) -> None:
     """If two nodes connect to each other at the same time, they end up with one connection, in whatever order things
-    happen, and each engine is told of it once."""
+    happen, and it is reported to each engine once."""
     peers = addresses(2)
     for seed in (*range(300), 1962):
         rng = random.Random(seed)
-        one, two = (net.host(p, peers, net.certificates.security("plain")) for p in peers)
+        one, two = (net.host(p, peers, "plain") for p in peers)
         releases = [held_back(one), held_back(two)]
         net.now += MISSED_CALL + 0.1
         net.round()
@@ -419,11 +404,10 @@ def test_a_call_is_given_up_when_the_peer_has_called(net: Net) -> None:
     """A node gives up its own attempt to connect as soon as the peer has connected."""
     hosts, address = with_a_raw_peer(net, "plain")
     there = "127.0.0.1", int(address.rpartition(":")[2])
-    with Stranger(hosts[0]) as stranger, socket.create_server(there, backlog=0) as deaf:
+    with Stranger(hosts[0]) as stranger, socket.create_server(there, backlog=0):
         net.run(lambda: hosts[0].wire._peers[address].calling)
         RawPeer(net, stranger, hosts[0], address, "plain")
         net.run(lambda: len(hosts[0].wire._connections) == 2, seconds=0.1)
-        deaf.close()
 
 
 def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
@@ -503,26 +487,16 @@ def test_tiny_messages_are_bounded_too(net: Net, monkeypatch: pytest.MonkeyPatch
 def test_out_of_descriptors(net: Net, caplog: pytest.LogCaptureFixture) -> None:
     """If the process has no file descriptors left, the listener pauses instead of looping, and accepts connections
     later."""
-
-    class Exhausted:
-        calls = 0
-
-        def __init__(self, real: socket.socket) -> None:
-            self.close = real.close
-
-        def accept(self) -> Any:
-            Exhausted.calls += 1
-            raise OSError(24, os.strerror(24))
-
     hosts = net.mesh(2, "plain")
     caplog.clear()
     listener = hosts[0].wire._listener
     ((fd, real),) = listener._sockets.items()
-    listener._sockets = {fd: Exhausted(real)}  # type: ignore[dict-item]
+    accept = Mock(side_effect=OSError(errno.EMFILE, "Too many open files"))
+    listener._sockets = {fd: Mock(accept=accept, close=real.close)}
     with Stranger(hosts[0]) as stranger:
         stranger.call()
         net.pass_time(5)
-        assert 3 <= Exhausted.calls <= 7 and len(warnings(caplog)) == 1
+        assert 3 <= accept.call_count <= 7 and len(warnings(caplog)) == 1
         serves(net, hosts)
         listener._sockets = {fd: real}
         net.run(lambda: len(hosts[0].wire._connections) == 2, seconds=2.0)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 
 import pytest
 from pysyncobj.node import Node
 
-from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import MembersAre, Propose, encode
 from replidict.security import Mode
 from replidict.transport import admission
@@ -28,6 +28,7 @@ from tests.wire_nets import (
     warnings,
     with_a_raw_peer,
 )
+from tests.wire_support import output_of
 
 # -- refused connections ----------------------------------------------------------------------------------------------
 
@@ -92,7 +93,7 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
 
         while len(unauthenticated(host.wire._connections.values())) < UNAUTHENTICATED_MAX:
             flood()
-        again = net.host(returning.address, [host.address], net.certificates.security(mode))
+        again = net.host(returning.address, [host.address], mode)
         net.hosts.remove(again)
         start = net.now
         while not host.up:
@@ -140,17 +141,16 @@ FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
 
 
 @pytest.mark.parametrize("rank", [0, 2], ids=["less than the others", "greater"])
-def test_who_was_removed_is_told(net: Net, rank: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.LogCaptureFixture) -> None:
     """When a removed node connects to members, they tell it who the members are. Their engines hear nothing of it, and
     each member logs one line for all its attempts."""
     peers = addresses(3)
-    security = net.certificates.security("secret")
-    mesh = [net.host(p, peers, security, farewell=lambda: FAREWELL) for p in peers if p != peers[rank]]
+    mesh = [net.host(p, peers, farewell=lambda: FAREWELL) for p in peers if p != peers[rank]]
     for host in mesh:
         host.wire.dropNode(Node(peers[rank]))
     net.run(lambda: all(host.up for host in mesh))
     caplog.clear()
-    gone = net.host(peers[rank], peers, security)
+    gone = net.host(peers[rank], peers)
     gone.on_connected = lambda node: gone.send(node.id, Propose(1, b"not to be heard"))
     net.run(lambda: all(gone.messages_of(host) for host in mesh))
     net.pass_time(5)
@@ -163,13 +163,12 @@ def test_who_was_removed_is_told(net: Net, rank: int, caplog: pytest.LogCaptureF
     net.run(lambda: all(len(host.wire._connections) == 1 for host in mesh), seconds=3.0)
 
 
-def test_who_is_no_member_says_who_is(net: Net) -> None:
+def test_a_non_member_may_only_list_the_members(net: Net) -> None:
     """If a caller is not a member, its first message is read only if it lists the members: the called node may have
     been away while all members that it knew were replaced. Nothing else from this caller is read."""
     low, high = addresses(2)
-    security = net.certificates.security("secret")
-    called = net.host(low, [], security, farewell=lambda: FAREWELL)
-    caller = net.host(high, [low], security)
+    called = net.host(low, [], farewell=lambda: FAREWELL)
+    caller = net.host(high, [low])
     caller.on_connected = lambda node: [caller.send(low, word) for word in (FAREWELL, Propose(1, b"no"), FAREWELL)]
     net.run(lambda: bool(called.members) and bool(caller.heard))
     net.pass_time(0.1)
@@ -178,11 +177,11 @@ def test_who_is_no_member_says_who_is(net: Net) -> None:
 
 
 @pytest.mark.parametrize("who", ["a stranger", "a client", "a node"])
-def test_who_is_believed_to_know_another_node_here(net: Net, who: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog: pytest.LogCaptureFixture) -> None:
     """A caller may say that this node has taken the place of another one. The node believes this only if the caller is
     an authenticated node of the cluster, which need not be a known member."""
     low, high = addresses(2)
-    host = net.host(low, [], net.certificates.security("secret"), farewell=lambda: FAREWELL)
+    host = net.host(low, [], farewell=lambda: FAREWELL)
     session = session_for(net, host, "" if who == "a client" else high, "secret")
     lie = frame(encode(Refused("identity", "another was here")))
     if who == "a stranger":
@@ -191,33 +190,28 @@ def test_who_is_believed_to_know_another_node_here(net: Net, who: str, caplog: p
         session._check_proof = lambda proof: session._refuse("identity", "another was here")  # type: ignore[method-assign]
     with Stranger(host) as stranger:
         sock = stranger.call()
-        session.start()
 
         def refused() -> bool:
-            for out in [*session.take_output(), b""]:
-                if encrypted := bytes(session.encrypt(out)):
-                    sock.send(encrypted)
-            try:
-                for _ in session.receive(sock.recv(65536)):
-                    raise AssertionError("it is not let in")
-            except (BlockingIOError, WireError):
-                pass
+            if output := output_of(session):
+                sock.send(output)
+            with suppress(BlockingIOError, WireError):
+                assert not list(session.receive(sock.recv(65536))), "it is not let in"
             return "another was here" in caplog.text
 
         net.run(refused)
     assert host.denied == ([high] if who == "a node" else [])
 
 
-def test_last_words_are_not_waited_for_long(net: Net) -> None:
+def test_a_non_member_is_soon_disconnected(net: Net) -> None:
     """A connection to a node that is not a member ends within seconds, whatever that node does, and the engine hears
     nothing of it."""
-    host = net.host(addresses(1)[0], [], net.certificates.security("plain"), farewell=lambda: FAREWELL)
+    host = net.host(addresses(1)[0], [], "plain", farewell=lambda: FAREWELL)
     with Stranger(host) as stranger:
         peer = RawPeer(net, stranger, host, "127.0.0.1:40000", "plain")
         net.run(lambda: host.wire._connections)
         start = net.now
         while not closed(peer.sock):
-            peer.say(peer_messages.encode(Propose(1, b"x")))
+            peer.say(encode(Propose(1, b"x")))
             net.pass_time(0.05)
             assert net.now < start + 3
         assert net.now > start + 1 and host.heard == [] and host.events == []
@@ -226,11 +220,10 @@ def test_last_words_are_not_waited_for_long(net: Net) -> None:
 def test_dropped_while_it_is_let_in(net: Net) -> None:
     """A node that is removed from the members during its handshake is not let in."""
     peers = addresses(2)
-    security = net.certificates.security("secret")
 
     def drop(address: str, node_id: str) -> None:
         one.wire.dropNode(Node(address))
 
-    one, two = net.host(peers[0], peers, security, admit=drop), net.host(peers[1], peers, security)
+    one, two = net.host(peers[0], peers, admit=drop), net.host(peers[1], peers)
     net.run(lambda: two.events == [("+", one.address), ("-", one.address)])
     assert one.events == []

@@ -9,7 +9,6 @@ import re
 import ssl
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
@@ -38,10 +37,11 @@ from replidict.transport.handshake import (
     WireSession,
 )
 from replidict.version import THIS, Release
-from tests.wire_support import MODES, SECRET, Certificates
+from tests.wire_support import MODES, SECRET, Certificates, output_of
 
 HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
 MAX_FRAME = 1 << 20
+PLAIN, WITH_SECRET = security_for(LOW, None, None, False), security_for(LOW, None, SECRET, False)
 SAID: list[Message] = [
     TimeoutNow(3),
     AppendEntries(3, 1, 1, 1, [Entry(2, 3, b"x" * 300), Entry(3, 3, b"")]),
@@ -51,13 +51,8 @@ SAID: list[Message] = [
 slow = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
-@lru_cache
-def stretched(secret: str, cluster: str) -> bytes:
-    return security_for(LOW, None, secret, False).stretch(cluster)
-
-
 def never(*said: object) -> Any:
-    raise AssertionError("nobody asks this")
+    raise AssertionError("this must not be called")
 
 
 class End:
@@ -68,29 +63,26 @@ class End:
         address: str,
         security: Security,
         *,
-        called: str | None,
+        called: str | None = None,
         cluster: str = "c1",
-        may_call: Callable[[str], str | None] = lambda address: None,
-        admit: Callable[[str, str], str | None] = lambda address, node_id: None,
+        node_id: str | None = None,
+        refusal: tuple[str, str] | None = None,
         farewell: Callable[[], Message | None] = lambda: None,
         meet: Callable[[str, Release], str | None] = lambda address, release: None,
     ) -> None:
-        key = stretched(security.secret.decode(), cluster) if security.mode == "secret" else b""
-        self.admitted: list[tuple[str, str]] = []
+        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old."""
+        self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
 
-        def asked(hello: Hello) -> tuple[str, str] | None:
-            if (reason := may_call(hello.address)) is not None:
-                return "member", reason
-            if (reason := meet(hello.address, hello.release)) is not None:
-                return "version", reason
+        def admit(hello: Hello) -> tuple[str, str] | None:
             self.admitted.append((hello.address, hello.node_id))
-            reason = admit(hello.address, hello.node_id)
-            return None if reason is None else ("identity", reason)
+            too_old = meet(hello.address, hello.release)
+            return refusal if too_old is None else ("version", too_old)
 
+        me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
+        key = security.stretch(cluster) if cluster else b""
         self.session = WireSession(
-            NodeIdentity(cluster, f"id of {address}", address), security, key,
-            called=called, max_frame_bytes=MAX_FRAME, admit=asked, farewell=farewell,
-        )  # fmt: skip
+            me, security, key, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell
+        )
         self.opened = 0
         self.heard: list[Any] = []
         self.error: WireError | None = None
@@ -99,8 +91,7 @@ class End:
 
     def take(self) -> bytes:
         """Return what it has to send now."""
-        out = b"".join(bytes(self.session.encrypt(framed)) for framed in self.session.take_output())
-        out += self.session.encrypt(b"")
+        out = output_of(self.session)
         self.sent += out
         return out
 
@@ -148,7 +139,7 @@ def link(one: End, two: End, cut: random.Random | None = None) -> None:
 
 def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
     """Return a caller and a called end that have accepted each other."""
-    caller, called = End(HIGH, security, called=LOW), End(LOW, security, called=None)
+    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
     link(caller, called, cut)
     assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
     return caller, called
@@ -173,14 +164,14 @@ def test_length_is_checked_before_anything_is_kept(claimed: int) -> None:
 
 def test_frames_behind_a_bad_one_do_not_hide_those_before() -> None:
     """Complete frames before a bad one are delivered, and then the error is raised."""
-    caller, called = pair(security_for(LOW, None, None, False))
+    caller, called = pair(PLAIN)
     called.receive(caller.say(SAID[0]) + b"\xff\xff\xff\xff")
     assert (called.heard, called.code) == (SAID[:1], "protocol")
 
 
 def test_strangers_get_4_kib() -> None:
     """Until the handshake is complete, a frame may have at most 4 KiB."""
-    stranger = End(LOW, security_for(LOW, None, None, False), called=None)
+    stranger = End(LOW, PLAIN)
     stranger.receive((4097).to_bytes(4, "big"))
     assert stranger.code == "protocol"
 
@@ -199,7 +190,7 @@ def test_hkdf_is_rfc_5869() -> None:
 @pytest.mark.parametrize("mode", MODES)
 @given(seed=st.integers(0, 2**32))
 @slow
-def test_both_sides_open_and_hear_everything(mode: Mode, certificates: Certificates, seed: int) -> None:
+def test_both_sides_open_and_receive_everything(mode: Mode, certificates: Certificates, seed: int) -> None:
     """In every mode, and however the bytes are chunked, both sides open once and receive all messages in order."""
     cut = random.Random(seed)
     caller, called = pair(certificates.security(mode), cut)
@@ -224,38 +215,28 @@ def refused(caller: End, called: End, code: str) -> str:
     return caller.error.text
 
 
-def may_not(address: str) -> str:
-    return f"{address} may not"
-
-
-def wiped(address: str, node_id: str) -> str:
-    return f"{node_id} was wiped"
-
+STRICT = {"refusal": ("member", "no member"), "farewell": never}
+"""An end that has no members, and must not get as far as listing them."""
 
 # The code and the text of the refusal, and what is unusual about the caller and about the called side.
 REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
-    "a node of another cluster": (
-        "cluster",
-        f"{HIGH} belongs to another cluster .*peers=",
-        {"cluster": "c2"},
-        {"may_call": may_not, "farewell": never},
-    ),
-    "the address of who is called, or an echo": ("address", "two nodes go by", {"address": LOW, "called": HIGH}, {}),
-    "another one than was called": ("address", "calls itself 127.0.0.1:7000", {}, {"address": "127.0.0.1:7000"}),
-    "what is no address": ("address", "bad address", {"address": "x" * 290}, {}),
-    "no member": ("member", f"^{HIGH} may not$", {}, {"may_call": may_not, "admit": never}),
-    "a caller that was wiped": ("identity", f"id of {HIGH} was wiped", {}, {"admit": wiped}),
-    "who was called and was wiped": ("identity", f"id of {LOW} was wiped", {"admit": wiped}, {}),
+    "a node of another cluster": ("cluster", f"{HIGH} belongs to another cluster .*peers=", {"cluster": "c2"}, STRICT),
+    "the called side's address, or an echo": ("address", "two nodes go by", {"address": LOW, "called": HIGH}, {}),
+    "another node than was called": ("address", "calls itself 127.0.0.1:7000", {}, {"address": "127.0.0.1:7000"}),
+    "an invalid address": ("address", "bad address", {"address": "x" * 290}, {}),
+    "not a member": ("member", "^may not$", {}, {"refusal": ("member", "may not")}),
+    "a caller that was wiped": ("identity", "^wiped$", {}, {"refusal": ("identity", "wiped")}),
+    "a called side that was wiped": ("identity", "^wiped$", {"refusal": ("identity", "wiped")}, {}),
 }
 
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("who", REFUSED)
-def test_who_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
+def test_an_unexpected_node_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
     """If one side is not the node that the other one expects, neither side opens, and both know why."""
     code, text, caller, called = REFUSED[who]
     one: dict[str, Any] = {"address": HIGH, "called": LOW, **caller}
-    two: dict[str, Any] = {"address": LOW, "called": None, **called}
+    two: dict[str, Any] = {"address": LOW, **called}
     security = certificates.security(mode)
     assert re.search(text, refused(End(security=security, **one), End(security=security, **two), code))
 
@@ -267,7 +248,7 @@ def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> N
     caller.session._hello = msgspec.msgpack.encode([1, "replidict", 2, {"all": "new"}])
     if mode != "tls":
         caller.session.output[:] = [frame(caller.session._hello)]
-    text = refused(caller, End(LOW, certificates.security(mode), called=None), "version")
+    text = refused(caller, End(LOW, certificates.security(mode)), "version")
     assert "version 1" in text and "2" in text and "release" in text
 
 
@@ -275,8 +256,8 @@ def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> N
 @pytest.mark.parametrize("theirs", MODES)
 def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) -> None:
     """A node or a client in another security mode is refused, and both sides say what to do."""
-    for caller in (End(HIGH, certificates.security(ours), called=LOW), RawClient(certificates.security(ours))):
-        called = End(LOW, certificates.security(theirs), called=None)
+    for caller in (End(HIGH, certificates.security(ours), called=LOW), client_end(certificates.security(ours))):
+        called = End(LOW, certificates.security(theirs))
         link(caller, called)
         assert caller.opened == called.opened == (ours == theirs)
         if ours != theirs:
@@ -284,13 +265,13 @@ def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) 
             assert "the same tls= or secret=" in str(caller.error) and "the same tls= or secret=" in str(called.error)
 
 
-@pytest.mark.parametrize("refusal", [None, "no member"])
-def test_wrong_secret_is_refused_and_nobody_is_asked(refusal: str | None) -> None:
+@pytest.mark.parametrize("how", [{}, STRICT], ids=["a member", "not a member"])
+def test_wrong_secret_is_refused_before_members_are_checked(how: dict[str, Any]) -> None:
     """A peer or a client with another secret is refused, whatever it claims to be, and learns nothing about the
     members."""
-    ours, theirs = security_for(LOW, None, SECRET, False), security_for(LOW, None, SECRET + "!", False)
-    for caller in (End(HIGH, theirs, called=LOW), RawClient(theirs)):
-        called = End(LOW, ours, called=None, may_call=lambda address: refusal, farewell=never)
+    theirs = security_for(LOW, None, SECRET + "!", False)
+    for caller in (End(HIGH, theirs, called=LOW), client_end(theirs)):
+        called = End(LOW, WITH_SECRET, **how)
         assert "the same secret=" in refused(caller, called, "secret")
         assert caller.admitted == called.admitted == []
         assert SECRET.encode() not in caller.sent + called.sent
@@ -299,7 +280,7 @@ def test_wrong_secret_is_refused_and_nobody_is_asked(refusal: str | None) -> Non
 @pytest.mark.parametrize("own", [False, True], ids=["no proof", "the caller's own proof"])
 def test_the_called_side_must_prove_itself_too(own: bool) -> None:
     """A caller accepts neither an answer without a proof, nor its own proof sent back."""
-    caller = End(HIGH, security_for(LOW, None, SECRET, False), called=LOW)
+    caller = End(HIGH, WITH_SECRET, called=LOW)
     caller.take()
     caller.receive(frame(peer_messages.encode(Hello("replidict", 1, "secret", "c1", "x", LOW, bytes(32), *THIS))))
     proof = caller.take()
@@ -309,7 +290,7 @@ def test_the_called_side_must_prove_itself_too(own: bool) -> None:
 
 def test_the_handshake_must_end_in_a_sealed_ping() -> None:
     """The called side opens only when it receives a sealed ping."""
-    caller, called = (End(a, security_for(LOW, None, SECRET, False), called=c) for a, c in ((HIGH, LOW), (LOW, None)))
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
     called.receive(caller.take())
     caller.receive(called.take())
     called.receive(caller.take())
@@ -324,7 +305,7 @@ def certified(certificates: Certificates, name: str, *hosts: str, expired: bool 
 def between(who: str, bad: Security, good: Security) -> tuple[End, End]:
     """Return a caller and a called end, one of which has the bad certificate."""
     caller, called = (bad if who == each else good for each in ("caller", "called"))
-    return End(HIGH, caller, called=LOW), End(LOW, called, called=None)
+    return End(HIGH, caller, called=LOW), End(LOW, called)
 
 
 @pytest.mark.parametrize("who", ["caller", "called"])
@@ -335,7 +316,7 @@ def test_certificate_must_be_for_the_address(who: str, certificates: Certificate
 
 
 @pytest.mark.parametrize("who", ["caller", "called"])
-def test_certificate_whose_names_are_no_text(who: str, certificates: Certificates) -> None:
+def test_certificate_with_undecodable_names(who: str, certificates: Certificates) -> None:
     """A certificate whose names can't be decoded is refused like one for another host, even if the cluster's authority
     has signed it."""
     authority = x509.load_pem_x509_certificate(certificates.authority.cert_pem.bytes())
@@ -418,22 +399,15 @@ def test_bad_certificates(who: str, what: str, certificates: Certificates) -> No
 # -- clients -----------------------------------------------------------------------------------------------------------
 
 
-class RawClient(End):
-    """The client's end of the link."""
-
-    def __init__(self, security: Security, node_id: str = "") -> None:
-        super().__init__("", security, called=LOW, cluster="")
-        self.session = WireSession(
-            NodeIdentity("", node_id, ""), security, b"",
-            called=LOW, max_frame_bytes=MAX_FRAME, admit=never,
-        )  # fmt: skip
-        self.session.start()
+def client_end(security: Security, node_id: str = "") -> End:
+    """Return the client's end of the link."""
+    return End("", security, called=LOW, cluster="", node_id=node_id, meet=never)
 
 
 @pytest.mark.parametrize("mode", MODES)
 def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) -> None:
     """In every mode, a client that does not know the cluster id can authenticate, send a request and get the answer."""
-    client, called = RawClient(certificates.security(mode)), End(LOW, certificates.security(mode), called=None)
+    client, called = client_end(certificates.security(mode)), End(LOW, certificates.security(mode))
     link(client, called)
     assert (client.opened, called.opened, called.admitted) == (1, 1, []), (client.error, called.error)
     assert called.session.is_client and client.session.is_client
@@ -446,12 +420,11 @@ def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) ->
 def test_clients_and_members_have_messages_of_their_own() -> None:
     """A client's request from a member closes the connection, and so does a member's message to a client. A member's
     message from a client is understood as a request, if at all."""
-    security = security_for(LOW, None, None, False)
-    caller, called = pair(security)
+    caller, called = pair(PLAIN)
     called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
     assert (called.code, called.heard) == ("protocol", [])
     for message in (*SAID, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
-        client, called = RawClient(security), End(LOW, security, called=None)
+        client, called = client_end(PLAIN), End(LOW, PLAIN)
         link(client, called)
         called.receive(client.say(message))
         assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
@@ -462,18 +435,17 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
 def test_clients_need_no_name(certificates: Certificates) -> None:
     """A client's certificate may be for any name, but the node's must be for its address."""
     good, of_a_person = certificates.security("tls"), certified(certificates, "person", "ann.example")
-    client, called = RawClient(of_a_person), End(LOW, good, called=None)
+    client, called = client_end(of_a_person), End(LOW, good)
     link(client, called)
     assert (client.opened, called.opened) == (1, 1)
-    assert "names neither 127.0.0.1" in refused(RawClient(good), End(LOW, of_a_person, called=None), "name")
+    assert "names neither 127.0.0.1" in refused(client_end(good), End(LOW, of_a_person), "name")
 
 
 def test_half_a_client_is_refused() -> None:
     """A caller with a node id but no address is refused, and a client refuses its own messages if they are sent
     back."""
-    security = security_for(LOW, None, None, False)
-    refused(RawClient(security, node_id="n"), End(LOW, security, called=None), "address")
-    client = RawClient(security)
+    refused(client_end(PLAIN, node_id="n"), End(LOW, PLAIN), "address")
+    client = client_end(PLAIN)
     client.receive(client.take())  # an echo
     assert (client.opened, client.code) == (0, "address")
 
@@ -510,29 +482,14 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("body", BROKEN.values(), ids=BROKEN)
-def test_bodies_that_are_no_message(body: bytes) -> None:
+def test_malformed_messages(body: bytes) -> None:
     """A malformed message closes the connection with a `WireError`, even if it comes from an authenticated peer."""
-    security = security_for(LOW, None, None, False)
-    _, called = pair(security)
+    _, called = pair(PLAIN)
     called.receive(frame(body))
     assert (called.code, called.heard) == ("protocol", [])
-    fresh = End(LOW, security, called=None)
+    fresh = End(LOW, PLAIN)
     fresh.receive(frame(body[:4000]))
     assert (fresh.code, fresh.opened) == ("protocol", 0)
-
-
-def run_mutated(security: Security, mutate: Callable[[int, bytes], bytes]) -> tuple[End, End]:
-    """Run a whole session, and pass all bytes between the two ends through `mutate(direction, bytes)`."""
-    caller, called = End(HIGH, security, called=LOW), End(LOW, security, called=None)
-    for _ in range(6):
-        called.receive(mutate(0, caller.take()))
-        caller.receive(mutate(1, called.take()))
-    for message in SAID:
-        if caller.opened and not caller.error:
-            called.receive(mutate(0, caller.say(message)))
-        if called.opened and not called.error:
-            caller.receive(mutate(1, called.say(message)))
-    return caller, called
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -556,7 +513,16 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
             return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
         return data[:at] + data[at + 1 :] if kind == 1 else data[:at] + rng.randbytes(3) + data[at:]
 
-    for end in run_mutated(certificates.security(mode), mutate):
+    caller, called = End(HIGH, certificates.security(mode), called=LOW), End(LOW, certificates.security(mode))
+    for _ in range(6):
+        called.receive(mutate(0, caller.take()))
+        caller.receive(mutate(1, called.take()))
+    for message in SAID:
+        if caller.opened and not caller.error:
+            called.receive(mutate(0, caller.say(message)))
+        if called.opened and not called.error:
+            caller.receive(mutate(1, called.say(message)))
+    for end in (caller, called):
         if mode != "plain":
             assert end.heard == SAID[: len(end.heard)]
             assert end.opened or not end.admitted or end.session.state in (SessionState.AWAIT_PING, SessionState.FAILED)
@@ -568,18 +534,18 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
     security = certificates.security(mode)
     caller, called = pair(security)
     called.receive(caller.say(SAID[0]))
-    for recorded, target in ((caller, End(LOW, security, called=None)), (called, End(HIGH, security, called=LOW))):
+    for recorded, target in ((caller, End(LOW, security)), (called, End(HIGH, security, called=LOW))):
         target.take()
         target.receive(bytes(recorded.sent))
         assert (target.opened, target.heard, target.admitted) == (0, [], [])
-        assert target.code == {"secret": "secret", "tls": "tls"}[mode]
+        assert target.code == mode
 
 
 @pytest.mark.parametrize("what", ["repeated", "left out", "swapped", "turned back", "untagged"])
 def test_frames_in_secret_mode(what: str) -> None:
     """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not
     delivered."""
-    caller, called = pair(security_for(LOW, None, SECRET, False))
+    caller, called = pair(WITH_SECRET)
     first, second = caller.say(SAID[0]), caller.say(SAID[1])
     called.receive(first)
     bad = {
@@ -593,18 +559,18 @@ def test_frames_in_secret_mode(what: str) -> None:
     assert (called.heard, called.code) == (SAID[:1], "tag")
 
 
-def test_close_is_heard_as_such() -> None:
+def test_a_deliberate_close_is_recognized() -> None:
     """A connection that the peer closes on purpose is distinguished from a lost one."""
-    caller, called = pair(security_for(LOW, None, SECRET, False))
+    caller, called = pair(WITH_SECRET)
     called.receive(caller.session.seal(frame(CLOSE, TAG_BYTES)))
     assert called.error is not None and (called.error.code, called.error.by_peer) == ("closed", True)
 
 
 def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
     """The reason that a peer gives is short enough for the log, and has no line breaks or other control characters."""
-    caller = End(HIGH, security_for(LOW, None, None, False), called=LOW)
+    caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x\n", "\x1b[2Jowned\r\n" + "y" * 200))))
     assert caller.error is not None and caller.error.text.startswith("?[2Jowned??") and caller.error.code == "refused"
-    caller = End(HIGH, security_for(LOW, None, None, False), called=LOW)
+    caller = End(HIGH, PLAIN, called=LOW)
     caller.receive(frame(peer_messages.encode(Refused("x", "y" * 301))))
     assert caller.code == "protocol"

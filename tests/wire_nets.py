@@ -9,8 +9,7 @@ import logging
 import random
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import lru_cache
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -24,7 +23,7 @@ from replidict.transport import sockets
 from replidict.transport.framing import frame
 from replidict.transport.handshake import OPENED, NodeIdentity, WireSession
 from replidict.transport.tcp_transport import TcpTransport
-from tests.wire_support import Certificates
+from tests.wire_support import Certificates, output_of
 
 MAX_FRAME = 6 * 1024 * 1024
 Event = tuple[str, str]
@@ -48,15 +47,16 @@ class Net:
         self.hosts: list[Host] = []  # the running ones
         self.made: list[Host] = []
 
-    def host(self, address: str, peers: list[str], security: Security, **how: Any) -> Host:
+    def host(self, address: str, peers: list[str], security: Security | Mode = "secret", **how: Any) -> Host:
+        security = self.certificates.security(security) if isinstance(security, str) else security
         host = Host(self, address, [peer for peer in peers if peer != address], security, **how)
         self.hosts.append(host)
         self.made.append(host)
         return host
 
-    def mesh(self, count: int, mode: Mode, **how: Any) -> list[Host]:
-        peers = addresses(count)
-        mesh = [self.host(address, peers, self.certificates.security(mode), **how) for address in peers]
+    def mesh(self, count: int, mode: Mode, at: str = "127.0.0.1", **how: Any) -> list[Host]:
+        peers = addresses(count, at)
+        mesh = [self.host(address, peers, mode, **how) for address in peers]
         self.run(lambda: all(len(host.up) == count - 1 for host in mesh))
         return mesh
 
@@ -85,7 +85,7 @@ class Net:
 
 
 class Host:
-    """A transport with its poller. It records what the engine would be told."""
+    """A transport with its poller. It stands in for the engine, and records the calls to it."""
 
     def __init__(
         self,
@@ -218,62 +218,42 @@ def closed(sock: socket.socket) -> bool:
     except BlockingIOError:
         return False
     except OSError:
-        return True
+        pass
     return True
 
 
 def handshake_of(net: Net, target: Host, address: str, mode: Mode) -> bytes:
     """Return the first bytes that a caller sends."""
-    session = session_for(net, target, address, mode)
-    session.start()
-    return b"".join(bytes(session.encrypt(out)) for out in session.take_output()) + bytes(session.encrypt(b""))
-
-
-@lru_cache
-def key_of(security: Security) -> bytes:
-    return security.stretch("c1")
+    return output_of(session_for(net, target, address, mode))
 
 
 def session_for(net: Net, target: Host, address: str, mode: Mode) -> WireSession:
+    """Return the session of a caller that has just connected. Without an address, it is a client."""
     security = net.certificates.security(mode)
-    return WireSession(
-        NodeIdentity("c1", "raw", address) if address else NodeIdentity("", "", ""), security, key_of(security),
-        called=target.address, max_frame_bytes=MAX_FRAME,
-    )  # fmt: skip
+    me = NodeIdentity("c1", "raw", address) if address else NodeIdentity("", "", "")
+    session = WireSession(me, security, security.stretch("c1"), called=target.address, max_frame_bytes=MAX_FRAME)
+    session.start()
+    return session
 
 
 class RawPeer:
-    """An authenticated peer that the test controls. It records what it sends, and reads only during the handshake."""
+    """An authenticated peer that the test controls. It reads only during the handshake."""
 
     def __init__(self, net: Net, stranger: Stranger, target: Host, address: str, mode: Mode) -> None:
         self.session = session_for(net, target, address, mode)
         self.sock = stranger.call()
-        self.said = bytearray()
-        self.session.start()
-        self.opened = False
         net.run(self._handshake)
 
     def _handshake(self) -> bool:
-        self._flush()
-        try:
-            data = self.sock.recv(65536)
-        except BlockingIOError:
-            return self.opened
-        for event in self.session.receive(data):
-            self.opened = self.opened or event is OPENED
-        self._flush()
-        return self.opened
-
-    def _flush(self) -> None:
-        for out in self.session.take_output():
-            self.write(out)
-        self.write(b"")
+        opened = False
+        with suppress(BlockingIOError):
+            opened = OPENED in list(self.session.receive(self.sock.recv(65536)))
+        if output := output_of(self.session):
+            self.sock.send(output)
+        return opened
 
     def write(self, framed: bytes) -> None:
-        out = bytes(self.session.encrypt(framed))
-        self.said += out
-        if out:
-            self.sock.send(out)
+        self.sock.send(self.session.encrypt(framed))
 
     def say(self, body: bytes) -> None:
         self.write(self.session.seal(frame(body, self.session.tag_bytes)))
@@ -282,18 +262,13 @@ class RawPeer:
 def with_a_raw_peer(net: Net, mode: Mode) -> tuple[list[Host], str]:
     """Return two nodes, and the address of a third one, which they expect to connect because it is the greatest."""
     *peers, raw = addresses(3)
-    hosts = [net.host(p, [*peers, raw], net.certificates.security(mode)) for p in peers]
+    hosts = [net.host(p, [*peers, raw], mode) for p in peers]
     net.run(lambda: all(host.up for host in hosts))
     return hosts, raw
 
 
 def held_back(host: Host) -> Callable[[], None]:
     """Keep a node from connecting to others. Returns a function that lets it connect again."""
-    dialing = host.wire._dialing
-    real = dialing.call
-    dialing.call = lambda peer, now: True  # type: ignore[method-assign]
-
-    def release() -> None:
-        dialing.call = real  # type: ignore[method-assign]
-
-    return release
+    patch = pytest.MonkeyPatch()
+    patch.setattr(host.wire._dialing, "call", lambda peer, now: True)
+    return patch.undo

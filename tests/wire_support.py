@@ -10,6 +10,7 @@ from typing import Any
 import trustme
 
 from replidict.security import TLS, Mode, Security, security_for
+from replidict.transport.handshake import WireSession
 
 MODES: tuple[Mode, ...] = ("plain", "secret", "tls")
 SECRET = "a secret that only this cluster knows"
@@ -54,9 +55,11 @@ class Certificates:
 
 def given(mode: Mode, certificates: Certificates) -> dict[str, Any]:
     """Return the arguments for `ReplicatedDict` in this mode."""
-    everything: dict[Mode, dict[str, Any]] = {
-        "plain": {},
-        "secret": {"secret": SECRET},
-        "tls": {"tls": certificates.good},
-    }
-    return everything[mode]
+    if mode == "tls":
+        return {"tls": certificates.good}
+    return {"secret": SECRET} if mode == "secret" else {}
+
+
+def output_of(session: WireSession) -> bytes:
+    """Return the bytes that a session itself has to send now."""
+    return b"".join(map(session.encrypt, [*session.take_output(), b""]))
