@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import multiprocessing
-import multiprocessing.forkserver
-import multiprocessing.resource_tracker
 import os
 import signal
-import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from multiprocessing.connection import Connection
+from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from replidict import HistoryLost, Options, ReplicatedDict
+from replidict import Options, ReplicatedDict
 from replidict.api.internals import let_attach
 from replidict.storage.directory import Directory, InUseError
 from replidict.transport import unix
@@ -27,136 +23,61 @@ WITHIN = 30.0
 """How long to wait for something that takes a moment on an idle machine, in seconds."""
 
 
-@pytest.fixture(scope="module", autouse=True)
-def helpers_of_multiprocessing() -> None:
-    """Start the helper processes of `multiprocessing`, which live as long as the interpreter."""
-    multiprocessing.resource_tracker.ensure_running()
-    multiprocessing.forkserver.ensure_running()
-
-
 def opened(path: Path, **how: Any) -> Dict:
     """Open a dict that this process shares with others."""
     return ReplicatedDict[Any, Any](path, **{"share": True, "options": QUICK, **how})
 
 
 class Worker:
-    """A process with a shared dict."""
+    """A process that has opened a shared dict. `method` is how `multiprocessing` starts it."""
 
     def __init__(self, method: str, path: Path, how: dict[str, Any]) -> None:
-        context: Any = multiprocessing.get_context(method)
-        self._pipe, other = context.Pipe()
-        self._process = context.Process(target=_serve, args=(other, path, how), daemon=True)
-        self._process.start()
-        self._left = False
-        other.close()
+        self._pool = ProcessPoolExecutor(1, multiprocessing.get_context(method), _open, (path, how))
+        self.pid = self._pool.submit(os.getpid).result(WITHIN)
 
-    @property
-    def pid(self) -> int:
-        assert self._process.pid is not None
-        return int(self._process.pid)
-
-    def begin(self, work: Callable[..., object], *arguments: object) -> None:
+    def begin(self, work: Callable[..., object], *arguments: object) -> Future[Any]:
         """Start `work(d, *arguments)` in the process."""
-        self._pipe.send((work, arguments))
-
-    def end(self) -> Any:
-        """Return the result of what was started, or raise its error."""
-        assert self._pipe.poll(WITHIN), "the worker does not answer"
-        ended, result = self._pipe.recv()
-        if not ended:
-            raise result
-        return result
+        return self._pool.submit(_call, work, *arguments)
 
     def do(self, work: Callable[..., object], *arguments: object) -> Any:
         """Run `work(d, *arguments)` in the process, and return the result."""
-        self.begin(work, *arguments)
-        return self.end()
+        return self.begin(work, *arguments).result(WITHIN)
 
     def kill(self) -> None:
-        """Kill the process with SIGKILL."""
-        os.kill(self.pid, signal.SIGKILL)
-        self._process.join(WITHIN)
+        """Kill the process with SIGKILL, unless it has ended."""
+        if is_alive(self.pid):
+            os.kill(self.pid, signal.SIGKILL)
+        self._pool.shutdown()
 
-    def leave(self) -> None:
-        """Have the process close its dict and exit."""
-        if self._left:
-            return
-        self._left = True
-        if self._process.is_alive():
-            try:
-                self._pipe.send(None)
-            except OSError:
-                pass
-            self._process.join(WITHIN)
-        hung = self._process.is_alive()
-        if hung:
-            self.kill()
-        self._pipe.close()
-        self._process.close()
-        assert not hung, "the worker did not exit"
-
-
-def _serve(pipe: Connection, path: Path, how: dict[str, Any]) -> None:
-    try:
-        shared = opened(path, **how)
-    except BaseException as error:  # noqa: BLE001 -- reported to the test
-        pipe.send((False, _plain(error)))
-        return
-    with shared as d:
-        pipe.send((True, None))
-        while (asked := pipe.recv()) is not None:
-            work, arguments = asked
-            try:
-                pipe.send((True, work(d, *arguments)))
-            except BaseException as error:  # noqa: BLE001 -- reported to the test
-                traceback.print_exc()
-                pipe.send((False, _plain(error)))
-
-
-def _plain(error: BaseException) -> BaseException:
-    error.__cause__ = error.__context__ = None
-    return error
-
-
-@contextmanager
-def workers(path: Path, *methods: str, **how: Any) -> Iterator[list[Worker]]:
-    """Start processes that share the dict at `path`, one after the other."""
-    started: list[Worker] = []
-    try:
-        for method in methods:
-            started.append(Worker(method, path, how))
-            started[-1].end()
-        yield started
-    finally:
-        for worker in started:
-            worker.leave()
-
-
-_watches: list[Any] = []
-
-
-def begin_watch(d: Dict) -> None:
-    """Start a watch of all keys."""
-    _watches.append(d.watch())
-
-
-def told(d: Dict) -> int | str:
-    """Return how many changes that watch has, or the name of its error."""
-    with _watches.pop() as watch:
+    def close(self) -> None:
+        """Have the process close its dict and exit, unless it has ended."""
         try:
-            return sum(1 for _ in iter(lambda: watch.next(1.0), None))
-        except HistoryLost as error:
-            return type(error).__name__
+            if is_alive(self.pid):
+                self.do(methodcaller("close"))
+            self._pool.shutdown(wait=False)
+            wait_until(lambda: not is_alive(self.pid), "the worker exits", WITHIN)
+        finally:
+            self.kill()
 
 
-def role(d: Dict) -> str | None:
-    """Return whether this process is the host of the dict or attached to it."""
-    return d.status().sharing
+_dicts: list[Dict] = []  # in a worker: its dict
 
 
-def attached(d: Dict) -> tuple[int, ...]:
-    """Return the other processes that use the node."""
-    return d.status().attached
+def _open(path: Path, how: dict[str, Any]) -> None:
+    _dicts.append(opened(path, **how))
+
+
+def _call(work: Callable[..., object], *arguments: object) -> object:
+    return work(_dicts[0], *arguments)
+
+
+def worker(path: Path, method: str = "spawn", **how: Any) -> closing[Worker]:
+    """Start a process that shares the dict at `path` until the `with` block ends."""
+    return closing(Worker(method, path, how))
+
+
+kept: list[Any] = []
+"""In a worker: the leases, locks and watches that it keeps between calls."""
 
 
 def count(d: Dict, key: str, times: int) -> list[int]:

@@ -19,9 +19,11 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,16 +46,7 @@ from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
 from replidict.storage.store import Store
 from replidict.transport import dialing
-from tests.clusters import (
-    Dict,
-    cluster,
-    free_addresses,
-    host_of,
-    leader_of,
-    open_member,
-    wait_for_leader,
-    wait_until,
-)
+from tests.clusters import Dict, cluster, free_addresses, host_of, leader_of, open_member, wait_for_leader, wait_until
 from tests.conftest import open_descriptors
 from tests.test_dict import in_threads
 
@@ -216,11 +209,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
         if threading.current_thread() is threading.main_thread() and not seen:
             closing.start()
             closing.join(0.1)  # if `close` doesn't wait for this thread, it closes the pipe now
-            try:
-                os.fstat(descriptor)
-                seen.append(True)
-            except OSError:
-                seen.append(False)
+            seen.append(raised_by(lambda: os.fstat(descriptor)) is None)
         return real_write(descriptor, data)
 
     monkeypatch.setattr(os, "write", write)
@@ -261,21 +250,13 @@ def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, le
 
 def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the system can't start a thread to look up a peer's name, the node goes on and tries again."""
-    (address,) = free_addresses(1)
-    tried: list[object] = []
-
-    def refuse(run: object, arguments: object) -> None:
-        tried.append(run)
-        raise RuntimeError("can't start new thread")
-
-    with (
-        ReplicatedDict[Any, Any](
-            tmp_path / "d", address=address, peers=["127.0.0.1:1", "a.invalid:1"], secret="s" * 32
-        ) as d,
-        monkeypatch.context() as patched,
-    ):
+    address, nobody = free_addresses(2)
+    refuse = Mock(side_effect=RuntimeError("can't start new thread"))
+    monkeypatch.setattr(dialing, "look_up", Mock(side_effect=ReplidictError("an unknown name")))
+    d: Dict = ReplicatedDict(tmp_path / "d", address=address, peers=[nobody, "a.invalid:1"], secret="s" * 32)
+    with d, monkeypatch.context() as patched:
         patched.setattr(_thread, "start_new_thread", refuse)
-        wait_until(lambda: len(tried) >= 2 or d.status().role == "stopped", "the name is looked for again")
+        wait_until(lambda: refuse.call_count >= 2 or d.status().role == "stopped", "the name is looked up again")
         assert d.status().role != "stopped"
 
 
@@ -314,8 +295,7 @@ def test_what_is_in_use_keeps_its_dict_open(tmp_path: Path, name: str) -> None:
         used.clear()
         gc.collect()
     assert any(f"a ReplicatedDict in '{tmp_path / 'd'}' was not closed" in str(each.message) for each in caught)
-    with ReplicatedDict[Any, Any](tmp_path / "d"):
-        pass
+    ReplicatedDict(tmp_path / "d").close()
 
 
 def test_what_has_ended_keeps_no_dict_open(tmp_path: Path) -> None:
@@ -417,7 +397,7 @@ print("opened again", flush=True)
 
 @pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
 @pytest.mark.parametrize("share", [False, True])
-def test_daemon_threads_that_wait_end_without_a_word(tmp_path: Path, end: str, share: bool) -> None:
+def test_waiting_daemon_threads_end_silently(tmp_path: Path, end: str, share: bool) -> None:
     """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
     shown."""
     script = f"""
@@ -589,9 +569,8 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")
         connections = [[peer.connections for peer in host_of(node).node.engine.peers.values()] for node in nodes]
         for number in range(3):
-            assert in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes])) == repr(
-                (set(), [None] * 3)
-            )
+            said = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
+            assert said == repr((set(), [None] * 3))
             for node in nodes:
                 node[number] = number
         assert leader.status().is_leader and leader.status().term == term
@@ -632,26 +611,25 @@ def _without_quorum(root: Path, **arguments: Any) -> Dict:
     return open_member(root, free_addresses(3), 0, **arguments)
 
 
-def timed(call: Callable[[], object]) -> tuple[type[BaseException] | None, float]:
+@contextmanager
+def times_out(error: type[Exception], seconds: float) -> Iterator[None]:
+    """Check that the block raises this error after `seconds`."""
     began = time.monotonic()
-    kind = raised_by(call)
-    return kind, time.monotonic() - began
+    with pytest.raises(error) as raised:
+        yield
+    assert raised.type is error and seconds <= time.monotonic() - began < seconds + OVERRUN
 
 
 def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
     """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
     timeout (promise 3)."""
     with _without_quorum(tmp_path, timeout=0.15) as lone:
-        for name, call in WRITES.items():
-            kind, seconds = timed(partial(call, lone))
-            assert kind is NotCommitted, name
-            assert 0.15 <= seconds < 0.15 + OVERRUN, name
-        for name in ("get, linearizable", "versioned, linearizable", "barrier"):
-            kind, seconds = timed(partial(READS[name], lone))
-            assert kind is ReadTimeout, name
-            assert 0.15 <= seconds < 0.15 + OVERRUN, name
-        kind, seconds = timed(lambda: lone.get("a", max_staleness=0.1))
-        assert kind is ReadTimeout and seconds < 0.15 + OVERRUN
+        for call in WRITES.values():
+            with times_out(NotCommitted, 0.15):
+                call(lone)
+        for name in ("get, linearizable", "versioned, linearizable", "barrier", "get, bounded"):
+            with times_out(ReadTimeout, 0.15):
+                READS[name](lone)
         assert lone.wait_ready(0.1) is False
         assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # from its own copy
         assert lone.status().leader is None
@@ -660,30 +638,22 @@ def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
 def test_a_timeout_of_its_own(tmp_path: Path) -> None:
     """The `timeout=` of a call overrides that of the dict. With 0, the call does not wait."""
     with _without_quorum(tmp_path, timeout=300) as lone:
-        calls: list[Callable[..., object]] = [
-            partial(lone.set, "a", 1), partial(lone.pop, "a", None), lone.clear, lone.barrier,
-            partial(lone.get, "a", linearizable=True),
-        ]  # fmt: skip
         for timeout in (0, 0.1):
-            for call in calls:
-                kind, seconds = timed(partial(call, timeout=timeout))
-                assert kind in (NotCommitted, ReadTimeout)
-                assert timeout <= seconds < timeout + OVERRUN
+            for write in (partial(lone.set, "a", 1), partial(lone.pop, "a", None), partial(lone.clear)):
+                with times_out(NotCommitted, timeout):
+                    write(timeout=timeout)
+            for read in (partial(lone.barrier), partial(lone.get, "a", linearizable=True)):
+                with times_out(ReadTimeout, timeout):
+                    read(timeout=timeout)
 
 
 def test_timeout_zero_where_all_is_well(d: Dict) -> None:
     """A write with `timeout=0` may or may not be applied. If it returns, it was; if it raises `NotCommitted`, it never
     will be."""
     for number in range(20):
-        try:
-            d.set(("zero", number), 1, timeout=0)
-            expected = {True}
-        except NotCommitted:
-            expected = {False}
-        except OutcomeUnknown:
-            expected = {True, False}
+        error = raised_by(partial(d.set, ("zero", number), 1, timeout=0))
         d.barrier()
-        assert (("zero", number) in d) in expected
+        assert error in (None if ("zero", number) in d else NotCommitted, OutcomeUnknown)
 
 
 def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
@@ -699,11 +669,10 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(raised_by, partial(leader.set, "w", 1, timeout=60))
             wait_until(lambda: len(host_of(leader).node.proposals._in_flight) == 1, "it is sent")
-            reads = partial(leader.get, "a", linearizable=True, timeout=0.3)
-            for call, expected in ((partial(leader.set, "b", 2, timeout=0.3), OutcomeUnknown), (reads, ReadTimeout)):
-                kind, seconds = timed(call)
-                assert kind is expected
-                assert 0.3 <= seconds < 0.3 + OVERRUN
+            with times_out(OutcomeUnknown, 0.3):
+                leader.set("b", 2, timeout=0.3)
+            with times_out(ReadTimeout, 0.3):
+                leader.get("a", linearizable=True, timeout=0.3)
             leader.close()
             assert waiting.result(30) is OutcomeUnknown
 
@@ -766,13 +735,7 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
-        store = host_of(leader).node.store
-        failing = StorageError("the disk is gone")
-
-        def fail(*_: object) -> None:
-            raise failing
-
-        monkeypatch.setattr(store, "commit", fail)
+        monkeypatch.setattr(host_of(leader).node.store, "commit", Mock(side_effect=StorageError("the disk is gone")))
         with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
             leader["b"] = 2  # other nodes may have the entry (promise 3)
         wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
@@ -784,7 +747,7 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
         assert others[1].get("c", linearizable=True) == 3
 
 
-def test_who_asked_is_told_of_a_node_that_stops(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """When a node stops by itself, each callback of `on_stop` is called once with the reason, after the directory is
     free. Callbacks that are added later are called at once."""
     told: queue.Queue[Any] = queue.Queue()
@@ -797,18 +760,11 @@ def test_who_asked_is_told_of_a_node_that_stops(tmp_path: Path, caplog: pytest.L
             again["reopened"] = 1
         told.put((error, threading.current_thread()))
 
-    def wrong(error: ReplidictError) -> None:
-        raise ZeroDivisionError("of the callback")
-
-    d.on_stop(wrong)
+    d.on_stop(Mock(side_effect=ZeroDivisionError))
     d.on_stop(reopen)
     failing = StorageError("the disk is gone")
-
-    def fail() -> None:
-        raise failing
-
     with pytest.raises(StorageError):
-        host_of(d).node.call(fail).result(30)
+        host_of(d).node.call(Mock(side_effect=failing)).result(30)
     error, thread = told.get(timeout=30)
     assert error is failing and thread is not threading.current_thread()
     d.on_stop(told.put)
@@ -817,7 +773,7 @@ def test_who_asked_is_told_of_a_node_that_stops(tmp_path: Path, caplog: pytest.L
     assert [record for record in caplog.records if "on_stop" in record.getMessage() and record.exc_info]
 
 
-def test_nobody_is_told_of_a_node_that_is_closed(tmp_path: Path) -> None:
+def test_on_stop_is_not_called_by_close(tmp_path: Path) -> None:
     """`on_stop` callbacks are not called if the program closes the dict itself."""
     told: list[ReplidictError] = []
     d = ReplicatedDict[str, int](tmp_path)
@@ -827,7 +783,7 @@ def test_nobody_is_told_of_a_node_that_is_closed(tmp_path: Path) -> None:
     assert not [each for each in threading.enumerate() if each.name.startswith("on_stop")] and told == []
 
 
-def test_closing_ends_whatever_the_disk_refuses(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """If `close` can't remove an incomplete snapshot, because the disk is full, it logs that, returns, and frees the
     directory."""
     d: Dict = ReplicatedDict(tmp_path)
@@ -843,9 +799,8 @@ def test_closing_ends_whatever_the_disk_refuses(tmp_path: Path, caplog: pytest.L
     closing.join(60)
     assert not closing.is_alive(), "close() hangs"
     assert "could not remove a snapshot" in caplog.text
-    again: Dict = ReplicatedDict(tmp_path)
-    assert again == {"key": "value"}
-    again.close()
+    with ReplicatedDict[Any, Any](tmp_path) as again:
+        assert again == {"key": "value"}
     assert not (tmp_path / INCOMING).exists()
 
 
@@ -858,7 +813,7 @@ def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
     incoming.file.close()
 
 
-def test_whoever_waits_is_told_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls that wait for a majority raise `ClosedError` as soon as `close` is called, even if `close` itself has to
     wait, here for a name lookup that hangs."""
     hanging, asked = threading.Event(), threading.Event()

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -17,6 +18,7 @@ from replidict.node.calls import write
 from replidict.node.proposals import Proposals
 from replidict.threads import Call
 from tests.clusters import wait_until
+from tests.test_dict import in_threads
 
 
 class Codec:
@@ -41,8 +43,7 @@ def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseE
     apply it, every node runs the program's codec."""
     d = ReplicatedDict[str, Any](tmp_path, codec=Codec(error))
     d["k"] = 1
-    later = d.submit("other", 1)
-    assert later.result(10) == 2
+    assert d.submit("other", 1).result(10) == 2
     with pytest.raises(StorageError, match=error.__name__):
         write(d._host.node, cmd.CompareAndSet(encode_key("k"), b"1.0", b"2"), 1, 10)
     wait_until(lambda: d.status().role == "stopped", "it says so")
@@ -65,9 +66,8 @@ def test_what_is_raised_in_a_call_ends_the_node(tmp_path: Path, error: type[Base
 
     with pytest.raises(ZeroDivisionError):
         d._host.node.call(lambda: 1 // 0).result(10)
-    future = d._host.node.call(fail)
     with pytest.raises(StorageError, match=f"has stopped: {error.__name__}: bad"):
-        future.result(10)
+        d._host.node.call(fail).result(10)
     wait_until(lambda: d.status().role == "stopped", "it says so")
     d.close()
 
@@ -78,41 +78,28 @@ def test_no_call_is_left_unanswered(tmp_path: Path) -> None:
     d = ReplicatedDict[str, int](tmp_path / "d")
     node = d._host.node
     asked: list[Call[int]] = []
-    refused: list[BaseException] = []
 
     def ask() -> None:
-        while not refused:
-            try:
+        with pytest.raises(ClosedError):
+            while True:
                 asked.append(node.call(lambda: 1))
-            except ClosedError as error:
-                refused.append(error)
 
-    threads = [threading.Thread(target=ask) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    wait_until(lambda: len(asked) > 1000, "many calls are under way")
-    d.close()
-    for thread in threads:
-        thread.join(30)
-    assert refused
+    def close() -> None:
+        with d:
+            wait_until(lambda: len(asked) > 1000, "many calls are under way")
+
+    in_threads(close, *[ask] * 4)
     for future in asked:
         error = future.exception(30)
         assert error is None or isinstance(error, ClosedError)
 
 
-def test_a_write_for_which_there_is_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_for_which_there_is_no_memory(tmp_path: Path) -> None:
     """If memory runs out while a write is encoded, the write is refused, and the node goes on."""
-    encode, refused = Proposals._encode, [MemoryError()]
-
-    def encode_later(self: Proposals, batch: Any) -> bytes:
-        if refused:
-            raise refused.pop()
-        return encode(self, batch)
-
+    no_memory = Mock(side_effect=MemoryError)
     with ReplicatedDict[str, int](tmp_path) as d:
         d["a"] = 1
-        monkeypatch.setattr(Proposals, "_encode", encode_later)
-        with pytest.raises(NotCommitted, match="no memory"):
+        with patch.object(Proposals, "_encode", no_memory), pytest.raises(NotCommitted, match="no memory"):
             d["a"] = 2
         assert d["a"] == 1
         d["a"] = 3

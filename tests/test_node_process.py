@@ -70,7 +70,7 @@ def test_killing_the_last_leaves_nothing(tmp_path: Path, use: str) -> None:
     wait_until(lambda: is_free(tmp_path / "d"), "nothing is left")
 
 
-def test_who_does_not_share_gets_the_directory_of_the_killed(tmp_path: Path) -> None:
+def test_an_unused_node_process_gives_up_the_directory(tmp_path: Path) -> None:
     """After the last program was killed, another one can open the directory without `share=True`: the node process
     gives it up."""
     with program(tmp_path / "d", "d['a'] = 1; print('ready', flush=True); time.sleep(600)") as last:
@@ -81,7 +81,7 @@ def test_who_does_not_share_gets_the_directory_of_the_killed(tmp_path: Path) -> 
         assert d["a"] == 1
 
 
-def test_a_removed_directory_is_not_made_anew(tmp_path: Path) -> None:
+def test_a_removed_directory_is_not_created_again(tmp_path: Path) -> None:
     """If the directory is removed after the last program was killed, the node process ends, and does not create it
     again."""
     path = tmp_path / "d"
@@ -112,7 +112,7 @@ except KeyboardInterrupt:
         assert d["last"] == 1
 
 
-def test_a_node_that_is_told_to_end(tmp_path: Path) -> None:
+def test_sigterm_waits_for_the_programs(tmp_path: Path) -> None:
     """If a service manager sends SIGTERM to all processes at once, the node process ends after the programs that use
     it."""
     with opened(tmp_path / "d") as d:
@@ -148,7 +148,7 @@ def test_the_secret_is_not_shown(tmp_path: Path) -> None:
         assert not [each for each in shown if SECRET.encode() in each.read_bytes()]
 
 
-def test_errors_of_opening_are_the_programs(tmp_path: Path) -> None:
+def test_the_program_gets_the_errors_of_opening(tmp_path: Path) -> None:
     """If the node can't be opened, the program gets the same exception as without `share=True`."""
     (address, other) = free_addresses(2)
     with opened(tmp_path / "d", address=address) as d:
@@ -211,7 +211,7 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
             assert new["a"] == 1
 
 
-def test_the_log_of_the_node_is_the_programs(
+def test_the_program_logs_for_the_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Log records of the node process are logged in the program, under the same logger's name."""

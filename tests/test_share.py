@@ -9,10 +9,9 @@ import select
 import shutil
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -26,6 +25,7 @@ from starlette.requests import Request
 from replidict import (
     ClosedError,
     EncodingError,
+    HistoryLost,
     LockLost,
     NotCommitted,
     Options,
@@ -33,7 +33,6 @@ from replidict import (
     ReplidictError,
     StorageError,
 )
-from replidict.api.internals import let_attach
 from replidict.http import streams
 from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup, Backups
@@ -43,20 +42,12 @@ from replidict.server.attached_processes import AttachedProcesses
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from tests.clusters import Dict, free_addresses, wait_until
-from tests.share_support import (
-    attached,
-    begin_watch,
-    count,
-    kill_node,
-    opened,
-    role,
-    running,
-    served,
-    told,
-    workers,
-)
-from tests.share_support import helpers_of_multiprocessing as helpers_of_multiprocessing
-from tests.test_lifecycle import in_child
+from tests.share_support import count, kept, kill_node, opened, running, served, worker
+from tests.test_lifecycle import in_child, run
+
+
+def role(d: Dict) -> str | None:
+    return d.status().sharing
 
 
 def test_what_is_applied_is_committed(tmp_path: Path) -> None:
@@ -84,12 +75,12 @@ def test_a_write_that_is_too_large_for_the_node(tmp_path: Path) -> None:
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_processes_share(tmp_path: Path, method: str) -> None:
     """Processes can share a dict however they were started. If the host leaves, another process becomes the host."""
-    with workers(tmp_path / "d", method, method) as (first, second):
+    with worker(tmp_path / "d", method) as first, worker(tmp_path / "d", method) as second:
         assert (first.do(role), second.do(role)) == ("host", "attached")
         first.do(methodcaller("set", "k", 1))
         assert second.do(count, "n", 3) == [1, 2, 3]
-        assert first.do(attached) == (second.pid,)
-        first.leave()
+        assert first.do(methodcaller("status")).attached == (second.pid,)
+        first.close()
         assert second.do(count, "n", 2) == [4, 5]
         assert (second.do(methodcaller("get", "k")), second.do(role)) == (1, "host")
 
@@ -109,52 +100,46 @@ def test_forked_children_attach(tmp_path: Path) -> None:
         assert in_child(lambda: host.revision) == "2"
 
 
-def test_coroutines_wait_for_the_copy_beside_others(tmp_path: Path) -> None:
-    """If a forked child can't reach the host yet, its coroutines wait without blocking the event loop."""
-    attach = tmp_path / "d" / "attach"
-    with opened(tmp_path / "d", timeout=10) as d:
+def before_attaching(root: Path, begin: Callable[[Dict], Awaitable[list[Any]]]) -> str:
+    """In a forked child, begin coroutines while the node can't be reached. Returns the types of their results."""
+    attach = root / "d" / unix.NAME
+    with opened(root / "d", timeout=10) as d:
         d["k"] = 1
-        away = attach.rename(tmp_path / "away")
+        away = attach.rename(root / "away")
 
-        async def use() -> object:
-            a = d.aio
-            calls = [
-                a.get("k"),
-                a.versioned("k"),
-                a.barrier(),
-                a.set("n", 2),
-                a.get("k", max_staleness=100.0),
-                a.transact(lambda t: t["k"]),
-                a.lock("x").acquire(),
-            ]
-            asked = asyncio.gather(*calls)
+        async def use() -> str:
+            asked = begin(d)
             await asyncio.sleep(0)  # each has begun
             away.rename(attach)
-            return len(await asked)
+            return " ".join(type(each).__name__ for each in await asked)
 
-        assert in_child(lambda: asyncio.run(use())) == "7"
+        return in_child(lambda: asyncio.run(use()))
+
+
+def test_coroutines_wait_for_the_copy_without_blocking(tmp_path: Path) -> None:
+    """If a forked child can't reach the host yet, its coroutines wait without blocking the event loop."""
+
+    def begin(d: Dict) -> Awaitable[list[Any]]:
+        a = d.aio
+        reads = a.get("k"), a.versioned("k"), a.barrier(), a.get("k", max_staleness=100.0)
+        return asyncio.gather(*reads, a.set("n", 2), a.transact(lambda t: t["k"]), a.lock("x").acquire())
+
+    assert before_attaching(tmp_path, begin) == "'int Versioned NoneType int int int bool'"
 
 
 def test_streams_that_wait_for_the_copy_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Event streams that are requested before a forked child can reach the host count towards the limit."""
     monkeypatch.setattr(streams, "MAX_WATCHES", 1)
-    attach = tmp_path / "d" / "attach"
-    with opened(tmp_path / "d", timeout=10) as d:
-        d["k"] = 1
-        away = attach.rename(tmp_path / "away")
+    request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
 
-        async def use() -> list[str]:
-            watches = streams.Watches(d)
-            request = Request({"type": "http", "method": "GET", "headers": [], "query_string": b""})
-            asked = asyncio.gather(watches.watch(request), watches.watch(request), return_exceptions=True)
-            await asyncio.sleep(0)  # each has begun
-            away.rename(attach)
-            return [type(each).__name__ for each in await asked]
+    def begin(d: Dict) -> Awaitable[list[Any]]:
+        watches = streams.Watches(d)
+        return asyncio.gather(*(watches.watch(request) for _ in range(2)), return_exceptions=True)
 
-        assert in_child(lambda: asyncio.run(use())) == "['EventStream', 'Problem']"
+    assert before_attaching(tmp_path, begin) == "'EventStream Problem'"
 
 
-def test_what_a_parent_holds_is_not_its_childs(tmp_path: Path) -> None:
+def test_a_child_inherits_no_lock_lease_or_watch(tmp_path: Path) -> None:
     """A forked child does not inherit locks, leases or watches: there they are lost or closed. It can acquire an unused
     lock object of its parent, under its own name."""
     with opened(tmp_path / "d") as d, d.lock("x") as held, d.lease() as lease, d.watch() as watch:
@@ -187,54 +172,38 @@ def test_a_child_stops_the_candidate_of_its_parent(tmp_path: Path) -> None:
         candidate.stop()
 
 
-def test_a_dead_process_holds_no_lease(tmp_path: Path) -> None:
-    """When a process is killed, its lease and its lock end within seconds, although their ttl is a minute."""
-    with opened(tmp_path / "d") as d, workers(tmp_path / "d", "spawn") as (worker,):
-        worker.do(_hold)
+@pytest.mark.parametrize("restarted", [False, True])
+def test_a_dead_process_holds_no_lease(tmp_path: Path, restarted: bool) -> None:
+    """When a process is killed, its lease and its lock end within seconds, although their ttl is a minute. That is also
+    true if the node was restarted after it had granted them."""
+    with opened(tmp_path) as d, worker(tmp_path) as holder:
+        holder.do(_hold)
+        if restarted:
+            kill_node(tmp_path)
+            assert holder.do(methodcaller("set", "a", 1))
         assert d.get("mine", linearizable=True) == 1
         assert not d.lock("x").acquire(blocking=False)
-        worker.kill()
+        holder.kill()
         begun = time.monotonic()
         with d.lock("x"):
             assert d.get("mine", linearizable=True) is None
         assert time.monotonic() - begun < 5.0, "long before the ttl of a minute"
 
 
-def test_who_dies_under_the_next_node(tmp_path: Path) -> None:
-    """If the node was restarted after it had granted a lock, the lock still ends at once when its holder is killed."""
-    path = tmp_path / "d"
-    with workers(path, "spawn") as (holder,), opened(path) as d:
-        holder.do(_hold)
-        kill_node(path)
-        assert holder.do(methodcaller("set", "a", 1))
-        holder.kill()
-        with d.lock("x"):
-            assert d.get("mine", linearizable=True) is None
-
-
-_held: list[object] = []
-
-
 def _hold(d: Dict) -> None:
     lease, lock = d.lease(60.0), d.lock("x", ttl=60.0)
     assert lock.acquire()
     d.set("mine", 1, lease=lease)
-    _held.extend([lease, lock])
+    kept.extend([lease, lock])
 
 
 def test_what_is_held_outlasts_the_node(tmp_path: Path) -> None:
     """Locks, leases and watches survive when the process that runs the node is killed, and the watch misses no
     change."""
-    path = tmp_path / "d"
-    with (
-        workers(path, "spawn") as (other,),
-        opened(path) as d,
-        d.lock("x") as held,
-        d.lease() as lease,
-        d.watch(prefix="n") as watch,
-    ):
+    with worker(tmp_path) as other, opened(tmp_path) as d, d.lock("x") as held, d.lease() as lease:
+        watch = d.watch(prefix="n")
         other.do(count, "n", 3)
-        kill_node(path)
+        kill_node(tmp_path)
         d["n2"] = 1
         held.check()
         lease.check()
@@ -264,34 +233,44 @@ def _digest(node: LocalNode) -> tuple[int, bytes]:
     return node.machine.applied_index, node.machine.digest()
 
 
+def _begin_watch(d: Dict) -> None:
+    kept.append(d.watch())
+
+
+def _changes_watched(d: Dict) -> int | str:
+    with kept.pop() as watch:
+        try:
+            return sum(1 for _ in iter(lambda: watch.next(1.0), None))
+        except HistoryLost:
+            return "HistoryLost"
+
+
 @pytest.mark.parametrize("retain", [10, 20_000])
-def test_one_that_lags(tmp_path: Path, retain: int) -> None:
+def test_a_suspended_process_catches_up(tmp_path: Path, retain: int) -> None:
     """A process that was suspended catches up from the log, and its watch misses nothing. If the log no longer goes
     back that far, the process is sent the state, and its watch raises `HistoryLost`."""
     options = Options(durability="process", log_retain=retain)
-    with opened(tmp_path / "d", options=options) as d, workers(tmp_path / "d", "spawn", options=options) as (worker,):
-        worker.do(begin_watch)
-        os.kill(worker.pid, signal.SIGSTOP)
+    with opened(tmp_path / "d", options=options) as d, worker(tmp_path / "d", options=options) as late:
+        late.do(_begin_watch)
+        os.kill(late.pid, signal.SIGSTOP)
         for n in range(2500):
             d[f"n{n % 7}"] = "x" * 4000
-        os.kill(worker.pid, signal.SIGCONT)
-        assert worker.do(methodcaller("set", "k", 1)) == 2501
-        assert worker.do(len) == 8
-        assert worker.do(told) == (2501 if retain > 2501 else "HistoryLost")
+        os.kill(late.pid, signal.SIGCONT)
+        assert late.do(methodcaller("set", "k", 1)) == 2501
+        assert late.do(len) == 8
+        assert late.do(_changes_watched) == (2501 if retain > 2501 else "HistoryLost")
 
 
 def test_a_socket_that_was_left_behind(tmp_path: Path) -> None:
     """The next process that runs the node replaces the sockets that a killed one left in the directory."""
-    path = tmp_path / "d"
-    path.mkdir()
     for name in (unix.NAME, f"{unix.NAME}.new"):
         with socket.socket(socket.AF_UNIX) as stale:
-            stale.bind(str(path / name))
-    with opened(path) as host, opened(path) as other:
+            stale.bind(str(tmp_path / name))
+    with opened(tmp_path) as host, opened(tmp_path) as other:
         other["a"] = 1
         assert host.get("a", linearizable=True) == 1
-        assert (path / unix.NAME).stat().st_mode & 0o777 == 0o600
-    assert not list(path.glob(f"{unix.NAME}*"))
+        assert (tmp_path / unix.NAME).stat().st_mode & 0o777 == 0o600
+    assert not list(tmp_path.glob(f"{unix.NAME}*"))
 
 
 def test_a_long_path(tmp_path: Path) -> None:
@@ -412,7 +391,7 @@ def test_administration_of_an_attached_process(tmp_path: Path) -> None:
             other.backup(tmp_path / "backup")
 
 
-def test_one_of_those_that_use_the_dict_is_the_host(tmp_path: Path) -> None:
+def test_the_host_is_a_process_that_uses_the_dict(tmp_path: Path) -> None:
     """A process that has only opened the dict, like the first process of `gunicorn --preload`, does not become the
     host. If it begins to use the dict, the other process remains the host."""
     with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
@@ -426,17 +405,15 @@ def test_too_many_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """If too many processes share the dict, the error of the next one says so, whether it opens the dict or inherits
     it. It can attach when another process leaves."""
     monkeypatch.setattr(attached_processes, "MOST", 2)
-    with opened(tmp_path / "d", share=False) as host:
-        let_attach(host)
-        with opened(tmp_path / "d", timeout=0.5) as first:
-            first["a"] = 1
-            with opened(tmp_path / "d") as second:
-                assert second["a"] == 1
-                with pytest.raises(ReplidictError, match="2 processes have this dict open, and no more can share it"):
-                    opened(tmp_path / "d", timeout=0.3)
-                assert "2 processes have this dict open" in in_child(lambda: first["a"])
-            with opened(tmp_path / "d") as third:
-                assert third["a"] == 1
+    with served(tmp_path / "d"), opened(tmp_path / "d", timeout=0.5) as first:
+        first["a"] = 1
+        with opened(tmp_path / "d") as second:
+            assert second["a"] == 1
+            with pytest.raises(ReplidictError, match="2 processes have this dict open, and no more can share it"):
+                opened(tmp_path / "d", timeout=0.3)
+            assert "2 processes have this dict open" in in_child(lambda: first["a"])
+        with opened(tmp_path / "d") as third:
+            assert third["a"] == 1
 
 
 def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -448,10 +425,9 @@ def test_a_backup_that_the_program_does_not_see(tmp_path: Path, monkeypatch: pyt
 
     make = Backups.make
     monkeypatch.setattr(Backups, "make", make_elsewhere)
-    with opened(tmp_path / "d", share=False) as host:
-        let_attach(host)
-        with opened(tmp_path / "d") as d, pytest.raises(ReplidictError, match=r"backup: .* see different file systems"):
-            d.backup(tmp_path / "backup")
+    message = r"backup: .* see different file systems"
+    with served(tmp_path / "d"), opened(tmp_path / "d") as d, pytest.raises(ReplidictError, match=message):
+        d.backup(tmp_path / "backup")
 
 
 @pytest.mark.parametrize("other", [False, True])
@@ -469,7 +445,7 @@ if not os.fork():
 os.wait()
 assert d.get("b", linearizable=True) == 2
 """
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    ended = run(program)
     assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
     assert not (tmp_path / "d" / unix.NAME).exists()
 
@@ -518,7 +494,7 @@ def test_an_answer_may_come_in_parts() -> None:
         assert asked.result() == b"x" * 1000
 
 
-def test_half_an_answer_is_none() -> None:
+def test_half_an_answer_is_ignored() -> None:
     """If a process dies while it answers, the incomplete answer is ignored."""
     ours, theirs = socket.socketpair()
     with ours, theirs:

@@ -11,16 +11,17 @@ import threading
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from pysyncobj.poller import createPoller
 
-from replidict import DiskFull, Lease, NotCommitted, ReadTimeout, ReplicatedDict, ReplidictError
+from replidict import DiskFull, NotCommitted, ReadTimeout, ReplidictError
 from replidict.api.internals import let_attach
 from replidict.machine import outcomes
 from replidict.node.attached_copy import HostConnection
@@ -33,8 +34,12 @@ from replidict.transport.framing import frame
 from replidict.version import LEVEL
 from tests.clusters import Dict, free_addresses, no_descriptor_left, node_of, wait_until
 from tests.processes import stop
-from tests.share_support import QUICK, WITHIN, count, opened, running, served, workers
-from tests.share_support import helpers_of_multiprocessing as helpers_of_multiprocessing
+from tests.share_support import QUICK, WITHIN, count, kept, opened, running, served, worker
+from tests.test_lifecycle import raised_by
+from tests.test_share_cluster import standing_still
+
+SHORT_LOG = replace(QUICK, log_retain=10)
+LARGE = bytes(4_000_000)
 
 
 @contextmanager
@@ -50,7 +55,7 @@ def stopped(pid: int) -> Iterator[None]:
 def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """While the process that runs the node is suspended, calls of the other processes end in time, and the errors say
     why. `close` returns, too."""
-    with workers(tmp_path / "d", "spawn", share=False) as (host,):
+    with worker(tmp_path / "d", share=False) as host:
         host.do(let_attach)
         with opened(tmp_path / "d", timeout=0.5) as d:
             d["a"] = 1
@@ -72,21 +77,19 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
     """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
     monkeypatch.setattr(attached_processes, "STANDING_EVERY", 0.0)
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as host:
-        let_attach(host)
-        with unix.call(tmp_path / "d") as suspended:
-            suspended.setblocking(True)
-            suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))
-            serving = node_of(host).after_step.__self__  # type: ignore[union-attr]
-            wait_until(lambda: bool(serving.status().attached), "it is attached")
-            (process,) = serving._processes.values()
-            for number in range(3_000):
-                host["k"] = number
-            assert 10_000 < process.connection.queued < 25_000
+    with served(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
+        suspended.setblocking(True)
+        suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))
+        serving = node_of(host).after_step.__self__  # type: ignore[union-attr]
+        wait_until(lambda: bool(serving.status().attached), "it is attached")
+        (process,) = serving._processes.values()
+        for number in range(3_000):
+            host["k"] = number
+        assert 10_000 < process.connection.queued < 25_000
 
 
 def test_a_program_of_an_earlier_release(tmp_path: Path) -> None:
-    """Once all members run this release, a program of 0.2.0 is told to upgrade. It would stop at the next new entry."""
+    """Once all members run this release, a program of 0.2.0 is refused, because it would stop at the next new entry."""
     with served(tmp_path / "d") as host:
         wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
         with unix.call(tmp_path / "d") as old:
@@ -111,61 +114,55 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
     assert min(least) > 0
 
 
+@pytest.fixture
+def crowd(nearly_full: Dict) -> Iterator[list[Dict]]:
+    """Ten dicts that are attached to that node."""
+    with ExitStack() as stack:
+        yield [stack.enter_context(opened(nearly_full._host.path)) for _ in range(10)]
+
+
+def fill(d: Dict) -> None:
+    """Write large values until one is refused."""
+    with pytest.raises(DiskFull, match="disk of this node is full"):
+        for number in range(10):
+            d[f"large {number}"] = LARGE
+
+
 def test_a_value_that_does_not_fit_on_the_disk(nearly_full: Dict) -> None:
     """A large value is refused while there is still room for small ones. After deletes, large ones fit again."""
-    large = bytes(4_000_000)
     with opened(nearly_full._host.path) as d:
-        with pytest.raises(DiskFull, match="disk of this node is full"):
-            for number in range(10):
-                d[number] = large
+        fill(d)
         d["small"] = 1
-        for number in [each for each in d if each != "small"]:
-            del d[number]
-
-        def fits() -> bool:
-            try:
-                d["again"] = large
-            except DiskFull:
-                return False
-            return True
-
-        wait_until(fits, "there is room again")
+        for key in [each for each in d if each != "small"]:
+            del d[key]
+        wait_until(lambda: raised_by(lambda: d.set("again", LARGE)) is not DiskFull, "there is room again")
+        assert d["again"] == LARGE
 
 
 def test_a_value_that_is_only_returned_needs_no_room(nearly_full: Dict) -> None:
     """`setdefault` returns a large value although there is no room for another one."""
-    nearly_full["large"] = bytes(4_000_000)
-    with pytest.raises(DiskFull):
-        for number in range(10):
-            nearly_full[number] = bytes(4_000_000)
-    assert len(nearly_full.setdefault("large", b"")) == 4_000_000
+    fill(nearly_full)
+    assert nearly_full.setdefault("large 0", b"") == LARGE
 
 
-def test_values_that_do_not_fit_on_the_disk_together(nearly_full: Dict) -> None:
+def test_values_that_do_not_fit_on_the_disk_together(crowd: list[Dict]) -> None:
     """If several processes write at once, and the disk has room for each value but not for all, some are refused."""
-    with ExitStack() as stack:
-        crowd = [stack.enter_context(opened(nearly_full._host.path)) for _ in range(10)]
-        for d in crowd:
-            d["small"] = 1
-        written = [d.submit(number, bytes(4_000_000)) for number, d in enumerate(crowd)]
-        assert {type(each.exception()) for each in written} == {type(None), DiskFull}
-        crowd[0]["small"] = 2
+    for d in crowd:
+        d["small"] = 1
+    written = [d.submit(number, LARGE) for number, d in enumerate(crowd)]
+    assert {type(each.exception()) for each in written} == {type(None), DiskFull}
+    crowd[0]["small"] = 2
 
 
-def test_a_full_disk_keeps_no_lock(nearly_full: Dict) -> None:
+def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
     """A lock is released although a value in the same batch does not fit."""
     gate = threading.Event()
+    fill(crowd[0])
     with ExitStack() as stack, ThreadPoolExecutor(10) as threads:
-        crowd = [stack.enter_context(opened(nearly_full._host.path)) for _ in range(10)]
-        with pytest.raises(DiskFull):
-            for number in range(10):
-                crowd[0][f"large {number}"] = bytes(4_000_000)
         locks = [d.lock(f"lock {number}") for number, d in enumerate(crowd)]
         for d, lock in zip(crowd, locks, strict=True):
             lock.acquire()
-            stack.enter_context(
-                d.lock(f"held by {lock.name}")
-            )  # a lock ends with its lease, which this one keeps alive
+            stack.enter_context(d.lock(f"held by {lock.name}"))  # keeps alive the lease with which `lock` would end
             d._host.node.call(gate.wait)
         written = [d.submit(number, bytes(900_000)) for number, d in enumerate(crowd)]
         released = [threads.submit(lock.release) for lock in locks]
@@ -180,7 +177,7 @@ def test_nobody_runs_the_node(tmp_path: Path) -> None:
     """If no process runs the node any more, the errors of a process that can only attach say so, and don't blame
     missing peers."""
     (address,) = free_addresses(1)
-    with workers(tmp_path / "d", "spawn", address=address, share=False) as (host,):
+    with worker(tmp_path / "d", address=address, share=False) as host:
         host.do(let_attach)
         with opened(tmp_path / "d", timeout=0.5) as d:
             d["a"] = 1
@@ -223,23 +220,9 @@ def test_no_descriptor_left(tmp_path: Path, caplog: pytest.LogCaptureFixture) ->
         assert d["n"] == 3
 
 
-@contextmanager
-def only_sending(d: Dict) -> Iterator[None]:
+def only_sending(d: Dict) -> AbstractContextManager[None]:
     """Let the copy of this dict fall behind: its writes are sent, but it receives nothing, not even answers."""
-    node = d._host.node
-    begun, over = threading.Event(), threading.Event()
-
-    def lag() -> None:
-        begun.set()
-        while not over.wait(0.001):
-            node.proposals.step()
-
-    node.call(lag)
-    assert begun.wait(WITHIN)
-    try:
-        yield
-    finally:
-        over.set()
+    return standing_still(d, d._host.node.proposals.step)
 
 
 def forget_the_log(d: Dict) -> None:
@@ -250,14 +233,10 @@ def forget_the_log(d: Dict) -> None:
 
 
 @pytest.mark.parametrize("taken_away", [False, True])
-def test_a_lock_whose_grant_is_not_heard_of(tmp_path: Path, taken_away: bool) -> None:
+def test_a_lock_that_is_granted_while_its_process_lags(tmp_path: Path, taken_away: bool) -> None:
     """A process that lags so much that it is sent the state instead of the log learns from the state whether it has the
     lock that it requested, or whether the lock was granted and then broken."""
-    with (
-        served(tmp_path / "d", options=replace(QUICK, log_retain=10)) as d,
-        opened(tmp_path / "d") as late,
-        ThreadPoolExecutor() as pool,
-    ):
+    with served(tmp_path, options=SHORT_LOG) as d, opened(tmp_path) as late, ThreadPoolExecutor() as pool:
         late["a"] = 1
         first, second = d.lock("x", ttl=WITHIN), late.lock("x", ttl=WITHIN)
         assert first.acquire()
@@ -286,7 +265,7 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
     its lease alive."""
     monkeypatch.setattr(outcomes, "MAX_SESSIONS", 2)
     with (
-        served(tmp_path / "d", options=replace(QUICK, log_retain=10)) as d,
+        served(tmp_path / "d", options=SHORT_LOG) as d,
         opened(tmp_path / "d") as late,
         ThreadPoolExecutor() as pool,
         late.lock("other", ttl=WITHIN),
@@ -305,24 +284,21 @@ def test_a_lock_that_is_released_while_its_process_is_forgotten(
         assert d.lock("x").acquire(timeout=WITHIN)
 
 
-_held: list[Lease] = []
-
-
 def take_lease(d: Dict, key: str) -> None:
     """Store a key under a new lease of this process."""
-    _held.append(d.lease(ttl=10 * WITHIN))
-    d.set(key, 1, lease=_held[-1])
+    kept.append(d.lease(ttl=10 * WITHIN))
+    d.set(key, 1, lease=kept[-1])
 
 
 def revoke(_: Dict) -> None:
     """Revoke that lease."""
-    _held.pop().revoke()
+    kept.pop().revoke()
 
 
 def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A killed process holds no lease, even if it was just revoking it and the command was lost on the way to the
     leader."""
-    with served(tmp_path / "d") as d, workers(tmp_path / "d", "spawn") as (other,):
+    with served(tmp_path / "d") as d, worker(tmp_path / "d") as other:
         other.do(take_lease, "a")
         lost = threading.Event()
 
@@ -340,10 +316,10 @@ def test_a_process_dies_while_it_gives_a_lease_back(tmp_path: Path, monkeypatch:
 
 def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
     """A killed process holds no lease, even if the last other process closes its dict right afterwards."""
-    with workers(tmp_path / "d", "spawn") as (host,), workers(tmp_path / "d", "spawn") as (other,):
+    with worker(tmp_path / "d") as host, worker(tmp_path / "d") as other:
         other.do(take_lease, "a")
         other.kill()
-        host.leave()
+        host.close()
     with opened(tmp_path / "d") as d:
         assert "a" not in d
 
@@ -351,13 +327,8 @@ def test_a_process_dies_just_before_the_node_ends(tmp_path: Path) -> None:
 @pytest.mark.parametrize("uid", [1000, 2**31, 2**32 - 2])
 def test_user_ids_of_any_size(uid: int) -> None:
     """The user id of the process at the other end is read as an unsigned number."""
-
-    class Credentials(socket.socket):
-        def getsockopt(self, *_: Any) -> Any:
-            return struct.pack("=iII", 17, uid, uid)
-
-    with Credentials(socket.AF_UNIX) as sock:
-        assert unix.peer_of(sock) == (uid, 17)
+    sock = Mock(getsockopt=lambda *_: struct.pack("=iII", 17, uid, uid))
+    assert unix.peer_of(sock) == (uid, 17)
 
 
 def test_a_closed_connection_is_forgotten() -> None:
@@ -382,7 +353,7 @@ def test_a_closed_connection_is_forgotten() -> None:
         poller.poll(0.0)
 
 
-def test_the_last_frames_are_heard() -> None:
+def test_the_last_frames_are_received() -> None:
     """A frame that was sent before the other end closed the connection is received, also if something is sent
     meanwhile: it may say why the node has stopped."""
     poller, heard = createPoller("auto"), list[bytes]()

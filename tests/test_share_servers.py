@@ -23,6 +23,7 @@ from tests.campaigns.workers import HostOfWorkers
 from tests.clusters import free_addresses, wait_until
 from tests.serving import COMMAND, Serve, all_closed
 from tests.share_support import running
+from tests.test_lifecycle import run
 
 READY = "takes signals"
 """What uWSGI's processes print once they handle signals. A worker that is told to stop earlier goes on until uWSGI
@@ -81,7 +82,7 @@ def await_signals(host: HostOfWorkers, workers: int) -> None:
 
 @needs_uwsgi
 @pytest.mark.parametrize("options", [[], ["--lazy-apps"]])
-def test_uwsgi_worker_ends_whichever_thread_is_told(tmp_path: Path, options: list[str]) -> None:
+def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, options: list[str]) -> None:
     """A signal stops a worker even if the system delivers it to a thread of the dict."""
     with uwsgi(tmp_path, *options) as host:
         pid = host.ask("/count", key="n")["pid"]
@@ -128,7 +129,6 @@ def test_before_uwsgi_forks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sha
 
 
 DAEMON = """
-import json
 import os
 import daemon
 from replidict import ReplicatedDict
@@ -154,7 +154,6 @@ def test_daemon(tmp_path: Path, used: bool) -> None:
 GEVENT = """
 from gevent import monkey
 monkey.patch_all()
-import json
 import os
 from replidict import ReplicatedDict
 
@@ -170,9 +169,7 @@ with ReplicatedDict("d", share=True) as d:
 
 def test_gevent(tmp_path: Path) -> None:
     """With gevent, both a forked child and its parent can use the dict, although the child inherits the greenlets."""
-    done = subprocess.run(
-        [sys.executable, "-c", GEVENT], cwd=tmp_path, check=False, timeout=60, capture_output=True, text=True
-    )
+    done = run(GEVENT, cwd=tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
 
 
