@@ -7,7 +7,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -38,18 +38,11 @@ def free_addresses(count: int, ports: Sequence[int] = PORTS) -> list[str]:
     found: list[str] = []
     while len(found) < count:
         address = f"127.0.0.1:{_draw.choice(ports)}"
-        if address not in found and _is_free(address):
-            found.append(address)
+        if address not in found:
+            with socket.socket() as probe, suppress(OSError):  # the port is in use
+                probe.bind(split_address(address))
+                found.append(address)
     return found
-
-
-def _is_free(address: str) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(split_address(address))
-        except OSError:
-            return False
-    return True
 
 
 def reserve(address: str) -> socket.socket:
@@ -100,18 +93,6 @@ def host_of(d: Dict) -> OpenNode:
     return d._host
 
 
-class _Pause:
-    """Blocks a node's thread between steps."""
-
-    def __init__(self) -> None:
-        self.begun, self.over = Latch(), Latch()
-
-    def stand(self) -> None:
-        """Block until `over` is set. Runs in the node's thread."""
-        self.begun.set()
-        self.over.wait()
-
-
 class Cluster:
     """Several nodes in this process, each a `ReplicatedDict` with its own directory and address.
 
@@ -144,7 +125,7 @@ class Cluster:
         self._dicts: list[Dict] = []
         self._addresses: list[str] = [""] * n
         self._down: dict[int, socket.socket] = {}  # sockets that reserve the ports of killed nodes
-        self._paused: dict[int, _Pause] = {}
+        self._paused: dict[int, Latch] = {}  # the thread of a paused node waits until its latch is set
         self._groups: tuple[frozenset[int], ...] = (frozenset(range(n)),)
         self._end = ExitStack()
         self.clock = Clock(self._elapse)
@@ -193,8 +174,8 @@ class Cluster:
         self._end.close()
 
     def _close(self) -> None:
-        for pause in self._paused.values():
-            pause.over.set()
+        for resumed in self._paused.values():
+            resumed.set()
         self._paused.clear()
         for d in self._dicts:
             # Don't wait for the leases to be revoked, because the whole cluster is being closed.
@@ -240,7 +221,7 @@ class Cluster:
         """
         d = self._running(i)
         if i in self._paused:
-            self._paused.pop(i).over.set()
+            self._paused.pop(i).set()
         host_of(d).close(farewell=False)
         self._down[i] = reserve(self._addresses[i])
         self._settle()
@@ -272,9 +253,15 @@ class Cluster:
         d = self._running(i)
         if i in self._paused:
             raise ValueError(f"node {i} is paused already")
-        pause = self._paused[i] = _Pause()
-        host_of(d).node.call(pause.stand)
-        pause.begun.wait()
+        paused = Latch()
+        resumed = self._paused[i] = Latch()
+
+        def block() -> None:
+            paused.set()
+            resumed.wait()
+
+        host_of(d).node.call(block)
+        paused.wait()
         self._settle()
 
     def resume(self, i: int) -> None:
@@ -286,7 +273,7 @@ class Cluster:
         self._check(i)
         if i not in self._paused:
             raise ValueError(f"node {i} is not paused")
-        self._paused.pop(i).over.set()
+        self._paused.pop(i).set()
         self._settle()
 
     # -- the network --------------------------------------------------------------------------------------------------
@@ -369,16 +356,12 @@ class Cluster:
             call.result()
             host_of(self[i]).node.call(lambda: None).result()
 
-    def _cut_off(self, i: int, others: Collection[int]) -> None:
-        addresses = [self._addresses[other] for other in others if other != i]
-        transport: Any = host_of(self[i]).node.engine.transport
-        self._in_thread(i, lambda: transport.cut(addresses))
-
     def _apply_partition(self) -> None:
         for group in self._groups:
-            others = [i for i in range(len(self)) if i not in group]
+            others = [address for i, address in enumerate(self._addresses) if i not in group]
             for i in group.intersection(self._up()):
-                self._cut_off(i, others)
+                transport: Any = host_of(self[i]).node.engine.transport
+                self._in_thread(i, partial(transport.cut, others))
 
     def _reachable(self) -> list[list[int]]:
         """Return the groups of running nodes that can reach each other."""

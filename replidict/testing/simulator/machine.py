@@ -7,7 +7,7 @@ import random
 import sqlite3
 import traceback
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -22,7 +22,6 @@ from replidict.protocol.peer_messages import Message
 from replidict.security import split_address
 from replidict.storage import schema
 from replidict.storage.directory import Beginning, write_founding_facts
-from replidict.storage.schema import create
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.testing.simulator.network import Event, Network, SimulatedHello, SimulatedTransport
@@ -43,17 +42,19 @@ class Crash(BaseException):
 
 
 _numbers = count()
-_template: sqlite3.Connection | None = None
+
+
+@cache
+def _template() -> sqlite3.Connection:
+    template = sqlite3.connect(":memory:", isolation_level=None)
+    schema.create(template)
+    template.execute("UPDATE _sqlite_migrations SET applied_at = '2000-01-01'")
+    return template
 
 
 def lay_out(connection: sqlite3.Connection) -> None:
     """Create the same tables as `schema.create`, but faster, and with a fixed time in the table of migrations."""
-    global _template
-    if _template is None:
-        _template = sqlite3.connect(":memory:", isolation_level=None)
-        create(_template)
-        _template.execute("UPDATE _sqlite_migrations SET applied_at = '2000-01-01'")
-    _template.backup(connection)
+    _template().backup(connection)
 
 
 class Disk:
@@ -117,8 +118,8 @@ class SimulatedBackground:
 
     def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
         """Schedule a function. The returned `Call` gets the result after a simulated delay."""
-        done: list[Call[Returned]] = []
-        call = Call(lambda: done[0].result())
+        job = Call(partial(function, *arguments))
+        call = Call(job.result)
         begin = max(self._free_at, self._loop.now)
         work, rest = self._duration(), self._duration()
         self._free_at = begin + work + rest
@@ -126,8 +127,7 @@ class SimulatedBackground:
         def run() -> None:
             if not self._closed:
                 self._before(function, *arguments)
-                done.append(Call(partial(function, *arguments)))
-                done[0].run()
+                job.run()
                 self._loop.after(rest, answer)
 
         def answer() -> None:
@@ -458,7 +458,7 @@ class Machine:
     def wake(self) -> None:
         """Schedule a step, because a call was queued."""
         self._woken = True
-        if not self._stepping and self.node is not None:
+        if not self._stepping:
             self._schedule_at(self.cluster.loop.now)
 
     def receive(self, event: Event) -> None:
@@ -484,16 +484,14 @@ class Machine:
         now = self.cluster.loop.now
         if self._inbox:
             self._schedule_at(now)
-            return
-        due = self.node.idle_until()
-        if due == float("-inf"):
+        elif (due := self.node.idle_until()) == float("-inf"):
             # A node that always requests its next step immediately must not keep the simulated time from advancing.
             pause = 0.0 if self._idle_steps < SPIN else min(0.01, 0.0005 * (self._idle_steps - SPIN))
             self.cluster.counters["spins"] += self._idle_steps == SPIN
             self._schedule_at(now + pause)
-            return
-        since, showed, rate = self._clock[-1]
-        self._schedule_at(min(since + (due - showed) / rate + 1e-9, now + LONGEST_PAUSE))
+        else:
+            since, showed, rate = self._clock[-1]
+            self._schedule_at(min(since + (due - showed) / rate + 1e-9, now + LONGEST_PAUSE))
 
     def _step(self) -> None:
         node, cluster = self.node, self.cluster
@@ -524,8 +522,6 @@ class Machine:
             cluster.observer.knows_committed(self)
             self.stop(error)
             return
-        except Violation:
-            raise
         except Exception as error:
             raise Violation("internal error", f"{self.address}: {traceback.format_exc()}") from error
         finally:

@@ -73,18 +73,11 @@ class SimulatedConnection:
     def __init__(self, number: int, ends: tuple[str, str], called_by: SimulatedHello) -> None:
         self.number = number
         self.ends = ends
-        self.called_by = called_by  # the identity of the caller
-        self.accepted_by: SimulatedHello | None = None  # the identity of the called node, once it has answered
+        self.hellos = {ends[0]: called_by}  # by address; the called node's is added when it answers
         self.opened = False  # whether the handshake has finished
         self.cut = False
         self.noticed: set[str] = set()
         self.channels = {address: Channel() for address in ends}  # by receiver
-
-    def hello(self, address: str) -> SimulatedHello:
-        """Return the identity of one end. The called node must have answered."""
-        said = self.called_by if address == self.ends[0] else self.accepted_by
-        assert said is not None
-        return said
 
     def other(self, address: str) -> str:
         """Return the address of the other end."""
@@ -261,9 +254,8 @@ class Network:
         end = self.ends[address]
         if end.alive:
             end.receive((how, connection, b""))
-        pause = (
-            self.rng.choice((0.0, 0.2, 0.5)) * self.rng.random() if connection.opened else self.rng.uniform(0.2, 0.5)
-        )
+        rng = self.rng
+        pause = rng.choice((0.0, 0.2, 0.5)) * rng.random() if connection.opened else rng.uniform(0.2, 0.5)
         self.call(address, connection.other(address), pause)
 
     def cut_some(self) -> bool:
@@ -436,11 +428,10 @@ class SimulatedTransport(Transport):
 
     @override
     def destroy(self) -> None:
-        if not self._destroyed:
-            self._destroyed = True
-            self.setOnNodeConnectedCallback(None)
-            self.setOnNodeDisconnectedCallback(None)
-            self._live.clear()
+        self._destroyed = True
+        self.setOnNodeConnectedCallback(None)
+        self.setOnNodeDisconnectedCallback(None)
+        self._live.clear()
 
     def handle(self, event: Event) -> None:
         """Process a network event, and notify the engine."""
@@ -478,11 +469,11 @@ class SimulatedTransport(Transport):
         self._onNodeDisconnected(node)
         if kind == "closed":
             self._closed[node.id] = connection
-            self._engine.peer_closed(node.id, connection.hello(node.id).may_hold_lease)
+            self._engine.peer_closed(node.id, connection.hellos[node.id].may_hold_lease)
 
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
-        connection.accepted_by = self.hello
+        connection.hellos[self.address] = self.hello
         if node is None:
             self._parting.add(connection)
             self._network.bid_farewell(connection, encode(self._engine.members_are()))
@@ -492,7 +483,7 @@ class SimulatedTransport(Transport):
             self._network.post(connection, node.id, "answer")
 
     def _refusal(self, connection: SimulatedConnection, address: str) -> str | None:
-        hello = connection.hello(address)
+        hello = connection.hellos[address]
         return self._engine.release_refusal(address, hello.release) or self._engine.identity_refusal(
             address, hello.node_id
         )

@@ -167,7 +167,9 @@ class ProgramLoop(AbstractEventLoop):
         try:
             for task in self._tasks:
                 if not task.done():
-                    _close(task.get_coro())
+                    coroutine: Any = task.get_coro()
+                    with suppress(BaseException):  # the process has ended, so nobody handles its errors
+                        coroutine.close()  # runs its `finally` blocks now, and not at an unpredictable time
         finally:
             asyncio._set_running_loop(outer)
         self._tasks.clear()
@@ -199,7 +201,7 @@ class ProgramLoop(AbstractEventLoop):
         finally:
             asyncio._set_running_loop(outer)
 
-    def _due(self, handle: TimerHandle) -> None:
+    def _due(self, handle: Handle) -> None:
         if not handle.cancelled() and not self.over:
             self._ready.append(handle)
             self._arrange()
@@ -215,9 +217,7 @@ class ProgramLoop(AbstractEventLoop):
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Handle:
         handle = Handle(callback, args, self, context)
-        if not self.over:
-            self._ready.append(handle)
-            self._arrange()
+        self._due(handle)
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
@@ -279,13 +279,6 @@ class ProgramLoop(AbstractEventLoop):
         error = context.get("exception")
         if error is not None and not self.over:
             self._on_error(error)
-
-
-def _close(coroutine: Coroutine[Any, Any, Any] | Any) -> None:
-    """Close a coroutine whose process has ended. This runs its `finally` blocks now, and not at an unpredictable
-    time."""
-    with suppress(BaseException):  # the process has ended, so nobody handles its errors
-        coroutine.close()
 
 
 # -- programs ---------------------------------------------------------------------------------------------------------
@@ -370,12 +363,9 @@ class Program:
     def _ended(self, task: asyncio.Task[object]) -> None:
         error = None if task.cancelled() else task.exception()
         self._world.trace.note(self.name, "end", "" if error is None else type(error).__name__)
-        if error is None:
-            return
-        if not self._judge(error):  # restart, as a supervisor would
-            loop = self._loop
-            assert loop is not None
-            self._world.loop.after(RESTART_AFTER, lambda: self._begin(loop))
+        if error is not None and not self._judge(error):  # restart, as a supervisor would
+            assert self._loop is not None
+            self._world.loop.after(RESTART_AFTER, partial(self._begin, self._loop))
 
     def _judge(self, error: BaseException) -> bool:
         """Make the simulation fail, unless the error is a `ReplidictError`, a `TimeoutError` or a group of these.

@@ -8,7 +8,7 @@ import random
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -54,7 +54,7 @@ class Nemesis:
             "leader cut off": partial(self._isolate, self._leader),
             "split": self._split,
             "one-way": self._one_way,
-            "connection lost": self._cut,
+            "connection lost": cluster.network.cut_some,
             "slow link": self._slow_link,
         }
 
@@ -172,9 +172,6 @@ class Nemesis:
         outward = self._rng.random() < 0.5
         pairs = [pair for pair in self._around(address) if (pair[0] == address) is outward]
         return self._block([pair for pair in pairs if self._rng.random() < 0.7])
-
-    def _cut(self) -> bool:
-        return self._cluster.network.cut_some()
 
     def _slow_link(self) -> bool:
         a, b = self._rng.sample(list(self._cluster.machines), 2)
@@ -303,15 +300,19 @@ def simulate(
         >>> simulate(count, seed=7, check=check)  # doctest: +SKIP
     """
     _check_arguments(workload, nodes, seconds, faults)
-    with _quiet(), _without_collector(), tempfile.TemporaryDirectory(prefix="replidict-") as directory:
+    with _quiet(), ExitStack() as end:
+        if gc.isenabled():
+            # The collector would free a `Held`, and so release its lock, at a time that differs from run to run.
+            gc.disable()
+            end.callback(gc.enable)
+        directory = Path(end.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
         addresses = [f"n{number}:7000" for number in range(nodes)]
-        world = World(seed, addresses, Options(), Path(directory), keep_trace=KEPT, shows_messages=False)
+        world = World(seed, addresses, Options(), directory, keep_trace=KEPT, shows_messages=False)
+        end.callback(world.destroy)
         try:
             return _Run(world, workload, seconds, faults).through(check)
         except Violation as violation:
             raise SimulationFailed(seed, world.trace.lines(), f"the simulated nodes: {violation}") from violation
-        finally:
-            world.destroy()
 
 
 def _check_arguments(workload: object, nodes: object, seconds: object, faults: Collection[str]) -> None:
@@ -321,8 +322,7 @@ def _check_arguments(workload: object, nodes: object, seconds: object, faults: C
         raise ValueError(f"nodes={nodes!r}: must be a positive number of machines")
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds < 1e6:
         raise ValueError(f"seconds={seconds!r}: must be a positive number of seconds")
-    unknown = sorted(set(faults) - FAULTS.keys())
-    if unknown or isinstance(faults, str):
+    if set(faults) - FAULTS.keys() or isinstance(faults, str):
         raise ValueError(f"faults={faults!r}: must be some of {', '.join(map(repr, FAULTS))}")
 
 
@@ -338,19 +338,6 @@ def _quiet() -> Iterator[None]:
         logger.setLevel(level)
 
 
-@contextmanager
-def _without_collector() -> Iterator[None]:
-    """Disable the cyclic garbage collector. It would collect a `Held`, and so release its lock, at a time that differs
-    from run to run."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
-
-
 class _Run:
     """One run of `simulate`."""
 
@@ -364,7 +351,6 @@ class _Run:
         kinds = [kind for group in groups for kind in rng.sample(FAULTS[group], min(2, len(FAULTS[group])))]
         pace = rng.choice((1.0, 2.0, 5.0)), rng.choice((0.5, 2.0, 5.0))
         self._nemesis = Nemesis(world, rng, drift=DRIFT, kinds=kinds, pace=pace)
-        self._strikes = bool(kinds)
         world.trace.note("seed", str(world.seed), f"{kinds} every {pace[0]:g} s, for {pace[1]:g} s")
         machines = world.machines.values()
         self._programs = [Program(workload, machine, i, world.seed) for i, machine in enumerate(machines)]
@@ -373,7 +359,7 @@ class _Run:
         """Run the workload with faults, let it finish, and call `check`."""
         world = self._world
         world.start()
-        if self._strikes:
+        if self._nemesis.kinds:
             self._nemesis.start()
             self._nemesis.revive()
         self._go_on(self._seconds, lambda: False)
@@ -417,21 +403,19 @@ class _Run:
     def _check(self, check: Callable[[list[Any]], object]) -> None:
         faces = [program.face for program in self._programs]
         try:
-            if not is_coroutine_function(check):
-                self._must_hold(check([face.sync for face in faces]))
-                return
-            task = self._programs[0].run(check(faces))  # type: ignore[arg-type]  # it is a coroutine
-            self._go_on(FINISHING, task.done)
-            if not task.done():
-                self._fail(f"check has not ended within {FINISHING:g} s")
-            self._go_on(0.0, lambda: False)  # tasks that failed at the same moment report it now
-            self._must_hold(task.result())
+            if is_coroutine_function(check):
+                task = self._programs[0].run(check(faces))  # type: ignore[arg-type]  # it is a coroutine
+                self._go_on(FINISHING, task.done)
+                if not task.done():
+                    self._fail(f"check has not ended within {FINISHING:g} s")
+                self._go_on(0.0, lambda: False)  # tasks that failed at the same moment report it now
+                result = task.result()
+            else:
+                result = check([face.sync for face in faces])
         except SimulationFailed:
             raise
         except Exception as error:  # noqa: BLE001 -- any error of the user's `check` is reported
             self._fail(f"check: {_described(error)}", error)
-
-    def _must_hold(self, result: object) -> None:
         if result is False:
             self._fail("check returned False")
 
