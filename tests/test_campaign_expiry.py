@@ -26,13 +26,13 @@ def always(since: float, until: float) -> float:
         (None, "never went"),
     ],
 )
-def test_what_goes_early_or_late_is_found(went: float | None, what: str | None) -> None:
+def test_keys_that_expire_early_or_late_are_found(went: float | None, what: str | None) -> None:
     """It is an error if a key expires before its ttl is over, more than half a second after that, or never."""
     found = check_keys([KEY], {} if went is None else {"k": went}, [], 100.0, always)
     assert found.violations == [] if what is None else what in found.violations[0]
 
 
-def test_without_a_leader_nothing_has_to_go() -> None:
+def test_without_a_leader_keys_may_expire_late() -> None:
     """Without a leader, keys may stay until half a second after the next election, and are reported separately."""
     for went, wrong in ((14.0, 0), (14.8, 1)):
         found = check_keys([KEY], {"k": went}, [11.0], 100.0, lambda since, until: 2.0)
@@ -45,7 +45,7 @@ def test_what_was_not_acknowledged_may_be_missing() -> None:
     unknown = Stored("k", 2.0, call=10.0, ret=None)
     assert check_keys([unknown], {}, [], 100.0, always).violations == []
     assert check_keys([unknown], {"k": 11.0}, [], 100.0, always).violations
-    assert check_keys([KEY], {}, [], 12.0, always).violations == [], "nobody looked any more"
+    assert check_keys([KEY], {}, [], 12.0, always).violations == [], "the watchers had stopped"
 
 
 def test_leases_that_end_wrongly_are_found() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.campaigns import jobs
 
 
-def test_what_it_would_find() -> None:
+def test_wrong_jobs_and_entries_are_found() -> None:
     """The checker finds a job that is lost, done twice, or done but still queued, and wrong entries of the stream."""
     assert jobs.check_done({"a", "b"}, ["a"], ["b"]) == []
     for done, left in ((["a", "a", "b"], []), (["a"], []), (["a", "b"], ["b"])):

@@ -30,7 +30,7 @@ def test_a_write_of_an_earlier_holder_is_found() -> None:
     assert check_fences({1: ("x", 1), 3: ("x", 2), 2: ("x", 3)})
 
 
-def test_a_lock_that_stays_with_the_dead_is_found() -> None:
+def test_a_lock_that_a_dead_holder_keeps_is_found() -> None:
     """After a holder's death, a waiting process must get the lock in time, unless there is another fault meanwhile."""
     dead, then = hold(1, 1.0, 9.9, pid=7), hold(2, 14.5, 14.6, pid=8)
     waits = [Wait("x", 8, 5.0, 14.5)]

@@ -18,20 +18,20 @@ def test_a_short_campaign(tmp_path: Path) -> None:
     applied twice, and no process, socket or lock remains."""
     found = run(tmp_path, seconds=4.0, seed=1, within=inf, node_within=inf, gone_within=inf)
     assert found["violations"] == []
-    assert found["added and kept"] and found["counter"]["value"]
+    assert found["added and kept"] and found["counters"]["n"]["value"]
 
 
 def add(number: int, at: float, ret: float | None, value: Any = True, error: str | None = None) -> Call:
     """A call in which process 1 adds a key."""
-    return Call("program", 1, "add", {"key": f"a{number}", "value": number}, at, ret, value, error)
+    return Call(1, "add", {"key": f"a{number}", "value": number}, at, ret, value, error)
 
 
 def count(at: float, value: int) -> Call:
     """A call in which process 2 increments the counter."""
-    return Call("program", 2, "count", {}, at, at + 0.1, value, None)
+    return Call(2, "count", {}, at, at + 0.1, value, None)
 
 
-KILLED = Call("program", 3, "add", {"key": "a2", "value": 2}, 1.0)
+KILLED = Call(3, "add", {"key": "a2", "value": 2}, 1.0)
 RIGHT = [add(1, 0.0, 0.1), count(0.0, 1), count(1.0, 2), KILLED]
 
 

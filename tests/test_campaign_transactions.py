@@ -45,7 +45,7 @@ def test_wrong_transfers_are_found() -> None:
 
 
 def counted(call: float, ret: float | None, value: int | None, error: str | None = None) -> Call:
-    return Call("n", 1, "increment", {"key": "x"}, call, ret, value, error, surely_not=error == "NotCommitted")
+    return Call(1, "increment", {"key": "x"}, call, ret, value, error, surely_not=error == "NotCommitted")
 
 
 def test_wrong_counters_are_found() -> None:

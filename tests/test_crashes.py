@@ -17,14 +17,14 @@ def test_kills_under_load(tmp_path: Path) -> None:
     plan = ["kill one", "kill the leader", "kill all", "kill two"]
     found = writes.run(tmp_path, seconds=0, seed=1, plan=plan)
     assert found["violations"] == []
-    assert found["writes_acknowledged_and_kept"] > 500
+    assert found["added and kept"] > 500
     assert found["history"]["operations"] > 100
     assert {kind: found["faults"][kind]["count"] for kind in plan} == dict.fromkeys(plan, 1)
 
 
 # -- killed while the database is created ---------------------------------------------------------------------------
 
-BIRTH = [
+STEPS = [
     ["CREATE TABLE"],
     ["PRAGMA user_version ="],
     ["INSERT OR REPLACE INTO fact", "after"],
@@ -38,12 +38,8 @@ BIRTH = [
 ]
 
 
-def name(steps: list[str]) -> str:
-    return "-".join(steps)
-
-
-@pytest.mark.parametrize("steps", BIRTH, ids=name)
-def test_a_node_cut_while_it_is_born(tmp_path: Path, steps: list[str]) -> None:
+@pytest.mark.parametrize("steps", STEPS, ids="-".join)
+def test_a_kill_while_the_database_is_created(tmp_path: Path, steps: list[str]) -> None:
     """A node that is killed while its database is created can be opened again, and keeps what is written then."""
     node = Process(tmp_path / "n")
     try:

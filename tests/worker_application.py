@@ -30,7 +30,7 @@ class Seen:
     def __init__(self) -> None:
         self._most: defaultdict[str, int] = defaultdict(int)
         self.wrong: list[str] = []
-        self.told = 0
+        self.changes = 0
         self.lost = 0
         """How often the watcher was too slow, or the copy of this process was sent the state again."""
         threading.Thread(target=self._watch, daemon=True).start()
@@ -53,8 +53,8 @@ class Seen:
                     for change in watch:
                         for event in change.events:
                             if last is not None and event.value != last + 1:
-                                self.wrong.append(f"process {os.getpid()} was told n = {event.value} after {last}")
-                            last, self.told = event.value, self.told + 1
+                                self.wrong.append(f"process {os.getpid()} watched n = {event.value} after {last}")
+                            last, self.changes = event.value, self.changes + 1
             except HistoryLost:
                 self.lost += 1
             except ReplidictError:
@@ -110,7 +110,7 @@ WORK: dict[str, Callable[..., object]] = {"/add": add, "/count": count, "/locked
 def said(path: str, query: str) -> bytes:
     """Do what the path says, and return the result as JSON."""
     mine = seen()
-    found: dict[str, object] = {"pid": os.getpid(), "told": mine.told, "lost": mine.lost}
+    found: dict[str, object] = {"pid": os.getpid(), "changes": mine.changes, "lost": mine.lost}
     try:
         found["value"] = WORK[path](**dict(parse_qsl(query)))
     except (ReplidictError, RuntimeError) as error:

@@ -17,58 +17,56 @@ import tempfile
 from importlib import import_module
 from pathlib import Path
 
-NAMES = (
-    "writes",
-    "watch",
-    "expiry",
-    "locks",
-    "transactions",
-    "increment",
-    "jobs",
-    "workers",
-    "growth",
-    "shared",
-    "servers",
-)
+Option = tuple[str, object, str | None]
+"""A flag, its default and its help."""
 
-
-def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    subparsers = parser.add_subparsers(dest="name", required=True)
-    for name in NAMES:
-        one = subparsers.add_parser(name)
-        if name != "growth":
-            one.add_argument("--seconds", type=float, default=120.0)
-        if name not in ("workers", "expiry"):
-            one.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
-        one.add_argument("--json", type=Path, default=None, help="write the summary to this file, too")
-        if name == "writes":
-            one.add_argument("--nodes", type=int, default=3)
-        if name == "growth":
-            one.add_argument("--most", type=int, default=5, help="nodes that the cluster grows to")
-            one.add_argument("--left", type=int, default=3, help="nodes that it shrinks to")
-            one.add_argument("--stall", type=float, default=3.0, help="seconds that a write may take")
-        if name == "shared":
-            one.add_argument("--within", type=float, default=3.0, help="seconds that a call may take")
-            one.add_argument("--node-within", type=float, default=1.5, help="... after the node was killed")
-        if name == "servers":
-            one.add_argument("--only", default="", help="those whose names begin with this, as `gunicorn sync`")
-        if name == "workers":
-            one.add_argument("--workers", type=int, default=4, help="on each of the three hosts")
-            one.add_argument("--every", type=float, default=5.0, help="seconds between two kills on a host")
-            one.add_argument("--within", type=float, default=3.0, help="seconds until all workers are served again")
-            one.add_argument("--clients", type=int, default=6, help="of each host")
-            one.add_argument("--pause", type=float, default=0.05, help="seconds of each client between two requests")
-    return parser.parse_args()
+SECONDS: Option = ("--seconds", 120.0, None)
+SEED: Option = ("--seed", random.SystemRandom().randrange(10**6), None)
+CAMPAIGNS: dict[str, list[Option]] = {
+    "writes": [SECONDS, SEED, ("--nodes", 3, None)],
+    "watch": [SECONDS, SEED],
+    "expiry": [SECONDS],
+    "locks": [SECONDS, SEED],
+    "transactions": [SECONDS, SEED],
+    "increment": [SECONDS, SEED],
+    "jobs": [SECONDS, SEED],
+    "workers": [
+        SECONDS,
+        ("--workers", 4, "on each of the three hosts"),
+        ("--every", 5.0, "seconds between two kills on a host"),
+        ("--within", 3.0, "seconds until all workers are served again"),
+        ("--clients", 6, "of each host"),
+        ("--pause", 0.05, "seconds of each client between two requests"),
+    ],
+    "growth": [
+        SEED,
+        ("--most", 5, "nodes that the cluster grows to"),
+        ("--left", 3, "nodes that it shrinks to"),
+        ("--stall", 3.0, "seconds that a write may take"),
+    ],
+    "shared": [
+        SECONDS,
+        SEED,
+        ("--within", 3.0, "seconds that a call may take"),
+        ("--node-within", 1.5, "... after the node was killed"),
+    ],
+    "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
+}
 
 
 def main() -> int:
-    options = vars(arguments())
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    subparsers = parser.add_subparsers(dest="name", required=True)
+    for name, flags in CAMPAIGNS.items():
+        one = subparsers.add_parser(name)
+        for flag, default, meaning in flags:
+            one.add_argument(flag, type=type(default), default=default, help=meaning)
+        one.add_argument("--json", type=Path, default=None, help="write the summary to this file, too")
+    options = vars(parser.parse_args())
     name, file = options.pop("name"), options.pop("json")
     print(f"{name}: {options}", flush=True)
     with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory:
-        campaign = import_module(f"tests.campaigns.{name}")
-        found = campaign.run(Path(directory), **options, say=lambda line: print(line, flush=True))
+        found = import_module(f"tests.campaigns.{name}").run(Path(directory), **options)
     text = json.dumps({"campaign": name, **found}, indent=2)
     print(text)
     if file is not None:

@@ -20,7 +20,7 @@ SEAT = "seat "
 
 @dataclass(frozen=True)
 class Transfer:
-    """A transfer that a client requested, and the outcome that it was told."""
+    """A transfer that a client requested, and the outcome that it got."""
 
     id: str
     source: str
@@ -45,7 +45,7 @@ def wrong_with(state: Mapping[str, Any]) -> str | None:
 
 
 def check_transfers(content: Mapping[str, Any], transfers: Iterable[Transfer]) -> list[str]:
-    """Check that each transfer was applied once or not at all, as its client was told, and that the balances are the
+    """Check that each transfer was applied once or not at all, as its answer says, and that the balances are the
     sum of the applied transfers."""
     wrong: list[str] = []
     asked = {transfer.id: transfer for transfer in transfers}

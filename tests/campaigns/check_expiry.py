@@ -116,7 +116,7 @@ def check_leases(
     for each in leases:
         went, died = gone.get(each.key), each.died
         if each.key in living_lost:
-            wrong.append(f"the holder of {each.key} was told that it is lost")
+            wrong.append(f"the lease of {each.key} is lost, says its holder")
         if died is None or (went is not None and went < died):
             if went is not None:
                 wrong.append(

@@ -68,8 +68,8 @@ def check_holders(holds: Iterable[Hold]) -> list[str]:
             if other.granted <= latest.sure_until:
                 wrong.append(
                     f"{name}: process {latest.pid} with the token {latest.token} had a check pass at "
-                    f"{latest.sure_until:.6f}, and process {other.pid} with the token {other.token} was told at "
-                    f"{other.granted:.6f} that it has it"
+                    f"{latest.sure_until:.6f}, and process {other.pid} with the token {other.token} acquired it at "
+                    f"{other.granted:.6f}"
                 )
     return wrong
 
@@ -140,7 +140,7 @@ class Succession:
                 took.append(granted - died)
             if granted > limit and self._waited(hold.name, died, limit):
                 wrong.append(
-                    f"{hold.name}: its holder, process {hold.pid}, died at {died:.3f}, and the next one was told "
+                    f"{hold.name}: its holder, process {hold.pid}, died at {died:.3f}, and the next one acquired it "
                     f"{granted - died:.2f} s later, with a ttl of {ttl:g} s"
                 )
         return took, wrong

@@ -14,13 +14,13 @@ State = dict[str, Any]
 
 
 @dataclass
-class Telling:
+class Feed:
     """What a watch delivered, in order."""
 
     name: str
     wants: Callable[[str], bool] | None = None
     """Whether a key is watched; None if all are."""
-    told: list[tuple[int, str, Events]] = field(default_factory=list)
+    changes: list[tuple[int, str, Events]] = field(default_factory=list)
     """The revision, kind and events of each change."""
     after: int | None = None
     """The revision after which the watch begins, or None if it begins with the first change that it delivers."""
@@ -44,30 +44,30 @@ class Write:
 class Truth:
     """The history of the dict, reconstructed from all watches of all keys."""
 
-    def __init__(self, tellings: Iterable[Telling]) -> None:
+    def __init__(self, feeds: Iterable[Feed]) -> None:
         self.violations: list[str] = []
         self.log: dict[int, Events] = {}
         self.states: dict[int, tuple[str, State]] = {}
         """For each revision with a snapshot: the name of the watch that delivered it, and the state."""
-        self._teller: dict[int, str] = {}
-        for telling in tellings:
-            for revision, kind, events in telling.told if telling.wants is None else ():
+        self._source: dict[int, str] = {}
+        for feed in feeds:
+            for revision, kind, events in feed.changes if feed.wants is None else ():
                 if kind == "snapshot":
-                    self._snapshot(telling.name, revision, events)
+                    self._snapshot(feed.name, revision, events)
                 elif self.log.setdefault(revision, events) != events:
                     self.violations.append(
-                        f"{telling.name} was told {events} of revision {revision}, and {self._teller[revision]} "
+                        f"{feed.name} delivered {events} of revision {revision}, and {self._source[revision]} "
                         f"{self.log[revision]}"
                     )
                 else:
-                    self._teller.setdefault(revision, telling.name)
+                    self._source.setdefault(revision, feed.name)
         self.states_at = self._fold()
 
     def _snapshot(self, name: str, revision: int, events: Events) -> None:
         state = {key: value for _, key, value, _ in events}
         other, known = self.states.setdefault(revision, (name, state))
         if known != state:
-            self.violations.append(f"{name} and {other} were told different snapshots of revision {revision}")
+            self.violations.append(f"{name} and {other} delivered different snapshots of revision {revision}")
 
     def _fold(self) -> Callable[[int], State | None]:
         """Check each change and snapshot against the state before it.
@@ -85,11 +85,11 @@ class Truth:
             elif state is not None:
                 self.violations += fold(state, events, f"revision {revision}")
             if revision in self.states:
-                name, told = self.states[revision]
-                if state is not None and state != told:
-                    self.violations.append(f"the snapshot of revision {revision} that {name} was told is not the state")
-                state = dict(told)
-                kept[revision] = dict(told)
+                name, snapshot = self.states[revision]
+                if state is not None and state != snapshot:
+                    self.violations.append(f"{name}: its snapshot of revision {revision} is not the state")
+                state = dict(snapshot)
+                kept[revision] = dict(snapshot)
         if state is not None:
             kept[last] = state
         self.last = last
@@ -109,13 +109,13 @@ def fold(state: State, events: Events, what: str) -> list[str]:
     return wrong
 
 
-def check_telling(telling: Telling, truth: Truth) -> list[str]:
+def check_feed(feed: Feed, truth: Truth) -> list[str]:
     """Check that a watch delivered each change of its keys once, complete and in order, and nothing else."""
     wrong: list[str] = []
-    last, state = telling.after, None if telling.after != 0 else dict[str, Any]()
-    wanted = sorted(revision for revision, events in truth.log.items() if telling.keys(events))
+    last, state = feed.after, None if feed.after != 0 else dict[str, Any]()
+    wanted = sorted(revision for revision, events in truth.log.items() if feed.keys(events))
     at = 0
-    for revision, kind, events in [*telling.told, (telling.until, "the end", [])]:
+    for revision, kind, events in [*feed.changes, (feed.until, "the end", [])]:
         if revision is None:
             break
         if last is not None and (revision < last or (revision == last and kind == "changes")):
@@ -123,22 +123,22 @@ def check_telling(telling: Telling, truth: Truth) -> list[str]:
             continue
         while at < len(wanted) and (wanted[at] < revision or (kind == "the end" and wanted[at] == revision)):
             if last is not None and wanted[at] > last and kind != "snapshot":
-                wrong.append(f"revision {wanted[at]} was not told between {last} and {revision}")
+                wrong.append(f"revision {wanted[at]} was not delivered between {last} and {revision}")
             at += 1
         if kind == "snapshot":
             state = {key: value for _, key, value, _ in events}
         elif kind == "changes":
-            if revision in truth.log and telling.keys(truth.log[revision]) != events:
-                wrong.append(f"of revision {revision} it was told {events}, not {telling.keys(truth.log[revision])}")
+            if revision in truth.log and feed.keys(truth.log[revision]) != events:
+                wrong.append(f"of revision {revision} it delivered {events}, not {feed.keys(truth.log[revision])}")
             if state is not None:
                 wrong += fold(state, events, f"revision {revision}")
         last = revision
-    held = truth.states_at(telling.until) if telling.until is not None else None
+    held = truth.states_at(feed.until) if feed.until is not None else None
     if state is not None and held is not None:
-        expected = {key: value for key, value in held.items() if telling.wants is None or telling.wants(key)}
+        expected = {key: value for key, value in held.items() if feed.wants is None or feed.wants(key)}
         if state != expected:
-            wrong.append(f"it makes {len(state)} keys of it, and the dict holds {len(expected)}")
-    return [f"{telling.name}: {each}" for each in wrong]
+            wrong.append(f"its changes make {len(state)} keys, and the dict holds {len(expected)}")
+    return [f"{feed.name}: {each}" for each in wrong]
 
 
 def check_writes(truth: Truth, acknowledged: Iterable[Write], refused: Iterable[str]) -> tuple[list[str], int]:
@@ -164,7 +164,7 @@ def check_writes(truth: Truth, acknowledged: Iterable[Write], refused: Iterable[
             if write.revision is not None and write.revision not in seen[write.id]:
                 wrong.append(f"{write.id} was acknowledged as {write.revision}, and happened at {seen[write.id]}")
         elif whole or (write.revision is not None and write.revision in truth.log):
-            wrong.append(f"{write.id}, acknowledged as revision {write.revision}, was never told")
+            wrong.append(f"{write.id}, acknowledged as revision {write.revision}, was never delivered")
         else:
             unseen += 1
     return wrong, unseen
@@ -174,7 +174,7 @@ def check_final(truth: Truth, content: State) -> list[str]:
     """Check that the changes add up to the final content of the dict."""
     made = truth.states_at(truth.last)
     if made is None:
-        return ["nobody was told the last change"]
-    return (
-        [] if made == content else [f"the changes make {len(made)} keys, and the dict holds {len(content)}, or others"]
-    )
+        return ["no watch delivered the last change"]
+    if made != content:
+        return [f"the changes make {len(made)} keys, and the dict holds {len(content)}, or others"]
+    return []

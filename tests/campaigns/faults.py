@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -20,20 +18,27 @@ from tests.processes import Network, Process, leader
 SERVED_WITHIN = 10.0  # seconds after all dicts are open again
 CHANGE_WITHIN = 60.0  # seconds to add or remove a member
 
+KILLS = ("kill one", "kill the leader", "kill two", "kill all")
+CUTS = ("cut off one", "cut off the leader", "one hears nothing", "the leader is not heard")
+USUAL = (*KILLS, "pause one", "pause the leader", "pause all", *CUTS)
+
 
 class Faults:
-    """The kinds of faults. Each function in `kinds` injects a fault, waits, and repairs it."""
+    """Injects one fault after the other, and records how long the nodes take to recover."""
 
-    def __init__(self, nodes: list[Process], network: Network, rng: random.Random, lasting: Sequence[float]) -> None:
-        self._network = network
-        self._lasting = lasting
-        self._rng = rng
-        self._nodes = nodes
+    def __init__(
+        self, account: Account, nodes: list[Process], network: Network | None, seed: int, lasting: Sequence[float]
+    ) -> None:
+        """`lasting`: the possible durations of a fault, in seconds."""
+        self._account, self._nodes, self._network, self._lasting = account, nodes, network, lasting
+        self._rng = rng = random.Random(seed)
+        self.recoveries: defaultdict[str, list[float]] = defaultdict(list)
+        """For each kind of fault: how long it took each time until all nodes served again."""
         self.deaths: dict[int, float] = {}
         """For each process that was killed, by its pid: the time just before the kill."""
         self.windows: list[tuple[float, float, frozenset[int]]] = []
         """The start and end of each fault, and the pids of the processes that were killed, paused or isolated."""
-        self.kinds: dict[str, Callable[[], None]] = {
+        self._kinds: dict[str, Callable[[], None]] = {
             "kill one": lambda: self._kill([rng.choice(nodes)]),
             "kill the leader": lambda: self._kill([leader(nodes)]),
             "kill two": lambda: self._kill(rng.sample(nodes, 2)),
@@ -45,22 +50,33 @@ class Faults:
             "cut off the leader": lambda: self._cut_off(leader(nodes)),
             "one hears nothing": lambda: self._cut_off(rng.choice(nodes), outgoing=False),
             "the leader is not heard": lambda: self._cut_off(leader(nodes), incoming=False),
+            "replace one": lambda: self._replace(rng.choice(nodes)),
+            "kill each second": self._kill_each_second,
         }
 
-    def with_changes_of_members(self) -> Faults:
-        """Also replace members: remove one, delete its directory, and let it join again."""
-        self.kinds["replace one"] = lambda: self._replace(self._rng.choice(self._nodes))
-        return self
+    def each(self, seconds: float, plan: Sequence[str], kinds: Sequence[str]) -> Iterator[tuple[str, float]]:
+        """Do what `inject` does. Yields each fault and its start time once all nodes serve again."""
+        left, within, rng = list(plan), inf if plan else SERVED_WITHIN, self._rng
+        while left if plan else self._account.elapsed < seconds:
+            time.sleep(rng.uniform(0.3, 1.0) if plan else rng.uniform(0.5, 2.5))
+            kind = left.pop(0) if plan else rng.choice(kinds)
+            began = time.monotonic()
+            self._kinds[kind]()
+            recovery, of_open_dicts = served_again(self._nodes)
+            self.recoveries[kind].append(recovery)
+            self._account.say(f"{kind:<24} all served again after {recovery:.2f} s")
+            if of_open_dicts > within:
+                self._account.violated(f"{kind}: not all nodes served again within {within:g} s")
+            yield kind, began
 
-    def with_a_kill_each_second(self) -> Faults:
-        """Also kill the leader and another node in turn, each second, without waiting until all nodes serve again."""
-        self.kinds["kill each second"] = self._kill_each_second
-        return self
+    def inject(self, seconds: float, plan: Sequence[str], kinds: Sequence[str] = USUAL) -> None:
+        """Inject the faults of `plan`, however long that takes. If it is empty, inject random `kinds` for `seconds`."""
+        for _ in self.each(seconds, plan, kinds):
+            pass
 
-    def only(self, *kinds: str) -> Faults:
-        """Use only these kinds of faults."""
-        self.kinds = {kind: self.kinds[kind] for kind in kinds}
-        return self
+    def summary(self) -> dict[str, dict[str, float]]:
+        """For each kind of fault, return how long it took until all nodes served again."""
+        return {kind: distribution(times) for kind, times in sorted(self.recoveries.items())}
 
     @contextmanager
     def _for_a_while(self, nodes: list[Process]) -> Iterator[None]:
@@ -82,6 +98,7 @@ class Faults:
                 node.start(wait=False)
 
     def _kill_each_second(self) -> None:
+        """Kill the leader and a random node in turn, each second, without waiting until all nodes serve again."""
         for number in range(10):
             due = time.monotonic() + 1.0
             leaders = [node for node in self._nodes if node.is_open and node.status().get("is_leader")]
@@ -101,65 +118,33 @@ class Faults:
                 node.resume()
 
     def _cut_off(self, node: Process, *, incoming: bool = True, outgoing: bool = True) -> None:
-        assert node.address is not None
+        assert node.address is not None and self._network is not None
         with self._for_a_while([node]):
             self._network.isolate({node.address}, incoming=incoming, outgoing=outgoing)
             self._last()
             self._network.heal()
 
     def _replace(self, node: Process) -> None:
+        """Remove a member, delete its directory, and let it join again."""
         other = self._rng.choice([each for each in self._nodes if each is not node])
-        assert node.address is not None and other.address is not None
-        wait_until(lambda: self._removed(node, other), f"{node.path.name} is removed", CHANGE_WITHIN)
+        wait_until(lambda: removed(node, other), f"{node.path.name} is removed", CHANGE_WITHIN)
         self.deaths[node.pid] = time.monotonic()
         node.kill()
         shutil.rmtree(node.path)
-        node.join(other.address)
+        node.join(str(other.address))
         node.start(wait=False)
-        wait_until(lambda: self._votes(node, other), f"{node.path.name} votes", CHANGE_WITHIN)
-
-    @staticmethod
-    def _removed(node: Process, other: Process) -> bool:
-        answer = other.call("remove_peer", node.address, timeout=10.0)
-        return answer.ok or "is no member" in answer.message
-
-    @staticmethod
-    def _votes(node: Process, other: Process) -> bool:
-        answer = other.call("members")
-        return answer.ok and node.address in [address for address, voter, *_ in answer.value if voter]
+        wait_until(lambda: node.address in voters(other), f"{node.path.name} votes", CHANGE_WITHIN)
 
 
-class Trouble:
-    """Injects one fault after the other, and records how long the nodes take to recover."""
+def removed(node: Process, through: Process) -> bool:
+    """Try to remove a member through another one. Returns whether it is no member afterwards."""
+    answer = through.call("remove_peer", node.address, timeout=10.0)
+    return answer.ok or "is no member" in answer.message
 
-    def __init__(self, nodes: list[Process], faults: Faults, account: Account, say: Callable[[str], None]) -> None:
-        self.recoveries: defaultdict[str, list[float]] = defaultdict(list)
-        self._nodes, self._faults, self._account, self._say = nodes, faults, account, say
-        self.start = time.monotonic()
 
-    def plan(self, seconds: float, plan: Sequence[str], rng: random.Random) -> Iterator[tuple[str, float]]:
-        """Inject the faults of `plan`, however long that takes, or random ones for `seconds` if it is empty. Yields
-        each fault and its start time once all nodes serve again."""
-        left, within = list(plan), inf if plan else SERVED_WITHIN
-        while left if plan else time.monotonic() - self.start < seconds:
-            time.sleep(rng.uniform(0.3, 1.0) if plan else rng.uniform(0.5, 2.5))
-            kind = left.pop(0) if plan else rng.choice(list(self._faults.kinds))
-            began = time.monotonic()
-            self._faults.kinds[kind]()
-            recovery, of_open_dicts = served_again(self._nodes)
-            self.recoveries[kind].append(recovery)
-            self._say(f"{time.monotonic() - self.start:6.1f} s  {kind:<24} all served again after {recovery:.2f} s")
-            if of_open_dicts > within:
-                self._account.violated(f"{kind}: not all nodes served again within {within:g} s")
-            yield kind, began
-
-    def summary(self) -> dict[str, dict[str, float]]:
-        """For each kind of fault, return how often it was injected, and the longest time until all nodes served
-        again."""
-        return {
-            kind: {"count": len(times), "all served again, at most": round(max(times), 2)}
-            for kind, times in sorted(self.recoveries.items())
-        }
+def voters(member: Process) -> list[str]:
+    """Return the addresses of the voters that a member lists, or none if it doesn't answer."""
+    return [address for address, voter, *_ in member.call("members").value or () if voter]
 
 
 def served_again(nodes: list[Process]) -> tuple[float, float]:
@@ -178,36 +163,3 @@ def served_again(nodes: list[Process]) -> tuple[float, float]:
 def longest_gap(began: float, moments: Sequence[float]) -> float:
     """Return the longest time between two successive moments, counting `began` as the first."""
     return max((b - a for a, b in pairwise([began, *moments])), default=0.0)
-
-
-class Busyness:
-    """Measures how busy the machine is, by how late a thread wakes from a short sleep. If the machine was slow, slow
-    answers say nothing about replidict."""
-
-    def __init__(self) -> None:
-        self._late: list[float] = []
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._sleep, daemon=True)
-
-    def _sleep(self) -> None:
-        while not self._stop.is_set():
-            before = time.monotonic()
-            time.sleep(0.01)
-            self._late.append(time.monotonic() - before - 0.01)
-
-    def __enter__(self) -> Busyness:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    def summary(self) -> dict[str, float]:
-        """Return the system's load average and how late the thread woke."""
-        late = distribution(self._late)
-        return {
-            "load": round(os.getloadavg()[0], 1),
-            "late by, p99 ms": late["p99 ms"],
-            "late by, max ms": late["max ms"],
-        }

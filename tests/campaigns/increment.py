@@ -6,33 +6,33 @@ may return the same value, and no call may return less than one that had ended b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 from pathlib import Path
 from typing import Any
 
 from tests.campaigns.account import distribution
+from tests.campaigns.faults import KILLS
 from tests.campaigns.run import Campaign
-from tests.campaigns.work import Call, Work, read
+from tests.campaigns.work import Call, Work
 
 THREADS = (22, 21, 21)  # number of threads on each node
 PAUSE = 0.03  # mean number of seconds between two calls of a thread
 COUNTERS = {"ones": 1, "sevens": 7}
-FAULTS = ("kill one", "kill the leader", "kill two", "kill all", "pause the leader", "cut off the leader")
+FAULTS = (*KILLS, "pause the leader", "cut off the leader")
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
-def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
+def begin(work: Work) -> None:
     port = int(str(work.d.status().address).rsplit(":", 1)[1])
-    return [lambda: count_up(work)] * THREADS[port % 3], []
+    work.start(count_up, threads=THREADS[port % 3])
 
 
 def count_up(work: Work) -> None:
-    while not work.stopping.is_set():
+    for _ in work.rounds(PAUSE):
         key = work.rng.choice(list(COUNTERS))
         work.call("increment", {"key": key}, work.d.increment, key, COUNTERS[key], timeout=5)
-        work.pause(PAUSE)
 
 
 # -- the campaign ---------------------------------------------------------------------------------------------------
@@ -63,27 +63,14 @@ def check_counter(key: str, by: int, calls: Iterable[Call], final: int) -> tuple
     return wrong, {"value": final, "by": by, "acknowledged": acknowledged, "unknown": unknown}
 
 
-def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    say: Callable[[str], None] = lambda line: None,
-    plan: Sequence[str] = (),
-) -> dict[str, Any]:
-    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
-    injected for `seconds`."""
-    with Campaign(
-        __name__, root, seed, say, (0.3,) if plan else (0.3, 1.0, 2.0), options={"log_retain": 500}
-    ) as campaign:
-        campaign.faults.only(*FAULTS)
-        content = campaign.run(seconds, plan)
-    noted, account = read(campaign.journals), campaign.account
-    account.violations += noted.broken()
+def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
+    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    with Campaign(__name__, root, seed, (0.3,) if plan else (0.3, 1.0, 2.0), {"log_retain": 500}) as campaign:
+        campaign.faults.inject(seconds, plan, FAULTS)
+        content = campaign.finish()
     counters = {}
     for key, by in COUNTERS.items():
-        calls = [call for call in noted.calls if call.what["key"] == key]
+        calls = [call for call in campaign.noted.calls if call.what["key"] == key]
         wrong, counters[key] = check_counter(key, by, calls, content.get(key, 0))
-        account.violations += wrong
-    times = distribution(call.ret - call.call for call in noted.calls if call.ok and call.ret is not None)
-    return campaign.summary(noted, {"counters": counters, "an increment": times})
+        campaign.violations += wrong
+    return campaign.summary({"counters": counters, "an increment": distribution(campaign.noted.durations("increment"))})

@@ -7,36 +7,36 @@ the queue is empty. A stream to which all processes append must have no gaps and
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from queue import Empty
 from typing import Any
 
 from replidict import ClosedError, ReplidictError
 from tests.campaigns.account import distribution
+from tests.campaigns.faults import KILLS
 from tests.campaigns.run import Campaign
-from tests.campaigns.work import Work, read
-from tests.processes import Died, Refused, equal_copies
+from tests.campaigns.work import Work
+from tests.processes import equal_copies
 
 WORKERS = 8  # on each node
-FAULTS = ("kill one", "kill the leader", "kill two", "kill all", "pause the leader", "cut off the leader")
+FAULTS = (*KILLS, "pause the leader", "cut off the leader", "kill each second")
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
-def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Return four threads that put jobs until they are stopped, and workers that continue until the queue is empty."""
-    return [lambda: put(work)] * 4, [lambda: do(work)] * WORKERS
+def begin(work: Work) -> None:
+    """Start four threads that put jobs until they are stopped, and workers that continue until the queue is empty."""
+    work.start(put, threads=4)
+    work.start(do, threads=WORKERS, watcher=True)
 
 
 def put(work: Work) -> None:
     """Put jobs with unique names into the queue, and append the names to the stream."""
     jobs, audit = work.d.queue("jobs/"), work.d.stream("audit/")
-    while not work.stopping.is_set():
-        name = f"{work.name}/{work.rng.random()}"
+    for name in work.rounds(0.01):
         work.call("put", {"name": name}, jobs.put, name, priority=work.rng.randrange(3), timeout=5)
         work.call("append", {"name": name}, audit.append, name, timeout=5)
-        work.pause(0.01)
     while len(jobs):  # the copies are compared when this returns, so no worker may still be writing
         work.over.wait(0.01)
 
@@ -74,32 +74,20 @@ def check_stream(appended: dict[int, str], content: dict[int, str]) -> list[str]
     return wrong + [f"entry {n} is not {name}" for n, name in appended.items() if content.get(n) != name]
 
 
-def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    say: Callable[[str], None] = lambda line: None,
-    plan: Sequence[str] = (),
-) -> dict[str, Any]:
-    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
-    injected for `seconds`."""
-    with Campaign(__name__, root, seed, say, (0.3,) if plan else (0.5, 1.0), options={"log_retain": 500}) as campaign:
-        campaign.faults.only(*FAULTS).with_a_kill_each_second()
-        campaign.run(seconds, plan)
-        try:
-            content = equal_copies(campaign.nodes)
-        except (AssertionError, Died, Refused) as error:
-            content = {}
-            campaign.account.violated(f"{type(error).__name__}: {error}")
-    noted, account = read(campaign.journals), campaign.account
-    account.violations += noted.broken()
+def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
+    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    with Campaign(__name__, root, seed, (0.3,) if plan else (0.5, 1.0), {"log_retain": 500}) as campaign:
+        campaign.faults.inject(seconds, plan, FAULTS)
+        campaign.finish()
+        content: dict[str, Any] = {}
+        with campaign.failures_are_violations():
+            content = equal_copies(campaign.nodes)  # again, now that the workers have ended
     done = [name for key, name in content.items() if key.startswith("done/")]
     left = [name for key, name in content.items() if key.startswith("jobs/")]
-    calls = {kind: [call for call in noted.of(kind) if call.ok] for kind in ("put", "append")}
-    account.violations += check_done({call.what["name"] for call in calls["put"]}, done, left)
-    account.violations += [f"{name} was not done at the end" for name in left]
     entries = {int(key[-16:]): name for key, name in content.items() if key.startswith("audit/")}
-    account.violations += check_stream({call.value: call.what["name"] for call in calls["append"]}, entries)
-    times = {kind: distribution(call.ret - call.call for call in found if call.ret) for kind, found in calls.items()}
-    return campaign.summary(noted, {"jobs": len(done), "entries": len(entries), **times})
+    puts, appends = campaign.noted.acknowledged("put"), campaign.noted.acknowledged("append")
+    campaign.violations += check_done({call.what["name"] for call in puts}, done, left)
+    campaign.violations += [f"{name} was not done at the end" for name in left]
+    campaign.violations += check_stream({call.value: call.what["name"] for call in appends}, entries)
+    times = {kind: distribution(campaign.noted.durations(kind)) for kind in ("put", "append")}
+    return campaign.summary({"jobs": len(done), "entries": len(entries), **times})

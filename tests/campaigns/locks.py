@@ -10,19 +10,19 @@ the end. The summary says how long it takes from a release until the next in lin
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Any
 
 from replidict import LockLost, ReplicatedDict
 from replidict.api.locks import Lock
-from tests.campaigns.account import Account, distribution
+from tests.campaigns.account import distribution
 from tests.campaigns.check_locks import Hold, Succession, Wait, check_fences, check_holders
-from tests.campaigns.faults import Faults
+from tests.campaigns.faults import CUTS
 from tests.campaigns.run import Campaign
-from tests.campaigns.work import Journals, Work, read
+from tests.campaigns.work import Work
 from tests.clusters import wait_until
 from tests.processes import Process
 
@@ -31,28 +31,24 @@ TTL = 2.0
 THREADS = 2  # threads that compete for the locks, in each process
 STEP = 0.01  # seconds between two checks by a holder
 FENCED = "fenced "
-FAULTS = (
-    "kill one", "kill the leader", "pause one", "pause the leader", "cut off one", "cut off the leader",
-    "one hears nothing", "the leader is not heard",
-)  # fmt: skip
+FAULTS = ("kill one", "kill the leader", "pause one", "pause the leader", *CUTS)
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
-def loops(work: Work, ttl: float) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
-    """Return threads that compete for the locks, and a watch of the fenced writes."""
-    watch = work.d.watch(prefix=FENCED)
-    return [partial(hold_locks, work, ttl)] * THREADS, [partial(work.follow, "fenced", watch)]
+def begin(work: Work, ttl: float) -> None:
+    """Start a watch of the fenced writes, and threads that compete for the locks."""
+    work.start(Work.follow, "fenced", work.d.watch(prefix=FENCED), watcher=True)
+    work.start(hold_locks, ttl, threads=THREADS)
 
 
 def hold_locks(work: Work, ttl: float) -> None:
-    while not work.stopping.is_set():
+    for _ in work.rounds(0.01):
         lock = work.d.lock(work.rng.choice(NAMES), ttl=ttl)
-        told = work.call("acquire", {"lock": lock.name}, acquire, lock, 4 * ttl)
-        if told.value is not None:
-            hold(work, lock, told.value, work.rng.choice((0.0, 0.02, 0.05, ttl / 2, ttl)))
-            work.call("release", {"lock": lock.name, "token": told.value}, lock.release)
-        work.pause(0.01)
+        token = work.call("acquire", {"lock": lock.name}, acquire, lock, 4 * ttl).value
+        if token is not None:
+            hold(work, lock, token, work.rng.choice((0.0, 0.02, 0.05, ttl / 2, ttl)))
+            work.call("release", {"lock": lock.name, "token": token}, lock.release)
 
 
 def acquire(lock: Lock, seconds: float) -> int | None:
@@ -71,12 +67,12 @@ def hold(work: Work, lock: Lock, token: int, seconds: float) -> None:
         try:
             held.check()
         except LockLost:
-            work.journal.note("lost", lock=lock.name, token=token)
+            work.note("lost", lock=lock.name, token=token)
         else:
-            work.journal.note("checked", lock=lock.name, token=token, at=before)
+            work.note("checked", lock=lock.name, token=token, at=before)
         what = {"lock": lock.name, "token": token}
-        told = work.call("write", what, work.d.set, FENCED + lock.name, token, fence=held, timeout=2)
-        if told.error == LockLost.__name__:
+        result = work.call("write", what, work.d.set, FENCED + lock.name, token, fence=held, timeout=2)
+        if result.error == LockLost.__name__:
             break
         time.sleep(STEP)
 
@@ -85,34 +81,23 @@ def left(d: ReplicatedDict[Any, Any]) -> list[str]:
     """List the locks, waiters and leases in this node's copy."""
     found = [f"{info.name} is held by {info.holder}, with {info.waiters} waiters" for info in d.locks()]
     status = d.status()
-    return (
-        found
-        + [f"{status.waiting} wait"] * (status.waiting > 0)
-        + [f"{status.leases} leases are open"] * (status.leases > 0)
-    )
+    found += [f"{status.waiting} wait"] if status.waiting else []
+    return found + ([f"{status.leases} leases are open"] if status.leases else [])
 
 
 # -- the campaign ---------------------------------------------------------------------------------------------------
 
 
 def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    say: Callable[[str], None] = lambda line: None,
-    plan: Sequence[str] = (),
-    ttl: float = TTL,
-    late_allowed: bool = False,
+    root: Path, *, seconds: float, seed: int, plan: Sequence[str] = (), ttl: float = TTL, late_allowed: bool = False
 ) -> dict[str, Any]:
     """Run the campaign and return its summary. If `late_allowed`, a lock that is granted too late is no violation."""
     lasting = (ttl + 0.5,) if plan else (0.5, ttl + 0.5, 2 * ttl)
-    with Campaign(__name__, root, seed, say, lasting, work={"ttl": ttl}) as campaign:
-        campaign.faults.only(*FAULTS)
-        campaign.run(seconds, plan)
-        campaign.account.violations += ghosts(campaign.nodes, ttl)
-    noted = read(campaign.journals)
-    return campaign.summary(noted, checked(campaign.account, noted, campaign.faults, ttl, late_allowed))
+    with Campaign(__name__, root, seed, lasting, ttl=ttl) as campaign:
+        campaign.faults.inject(seconds, plan, FAULTS)
+        campaign.finish()
+        campaign.violations += ghosts(campaign.nodes, ttl)
+    return campaign.summary(checked(campaign, ttl, late_allowed))
 
 
 def ghosts(nodes: list[Process], ttl: float) -> list[str]:
@@ -124,48 +109,40 @@ def ghosts(nodes: list[Process], ttl: float) -> list[str]:
         found[:] = [f"{node.path.name}: {line}" for node in nodes for line in node.do("run", __name__, "left")]
         return not found
 
-    try:
+    with suppress(AssertionError):
         wait_until(nothing, "no lock is held and no lease is open", ttl + 10)
-    except AssertionError:
-        pass
     return found
 
 
-def checked(account: Account, noted: Journals, faults: Faults, ttl: float, late_allowed: bool) -> dict[str, Any]:
-    """Add all violations to the account, and return the figures for the summary."""
-    acquired = [call for call in noted.of("acquire") if call.ok and call.value is not None]
+def checked(campaign: Campaign, ttl: float, late_allowed: bool) -> dict[str, Any]:
+    """Add all violations to the campaign, and return the figures for the summary."""
+    noted, faults = campaign.noted, campaign.faults
     holds = {
         (call.pid, call.value): Hold(call.what["lock"], call.value, call.pid, call.call, call.ret or inf)
-        for call in acquired
+        for call in noted.acknowledged("acquire")
+        if call.value is not None
     }
-    for note in noted.notes:
-        if note.kind == "checked":
-            holds[note.pid, note.what["token"]].passed.append(note.what["at"])
-    for call in noted.of("release"):
-        if call.ok:
-            holds[call.pid, call.what["token"]].released = call.call
-    fenced = {
-        note.what["revision"]: (event[1], event[2])
-        for note in noted.notes
-        if note.kind == "told" and note.what["change"] == "changes"
-        for event in note.what["events"]
-    }
+    for note in noted.notes_of("checked"):
+        holds[note.pid, note.what["token"]].passed.append(note.what["at"])
+    for call in noted.acknowledged("release"):
+        holds[call.pid, call.what["token"]].released = call.call
+    changes = [note.what["change"] for note in noted.notes_of("change")]
+    fenced = {at: (key, token) for at, kind, events in changes if kind == "changes" for _, key, token, _ in events}
     waits = [
         Wait(call.what["lock"], call.pid, call.call, call.ret or faults.deaths.get(call.pid, inf))
         for call in noted.of("acquire")
     ]
     succession = Succession(list(holds.values()), waits, faults.windows)
     after_death, late = succession.after_death(faults.deaths, ttl)
-    account.violations += check_holders(holds.values()) + check_fences(fenced) + noted.broken()
-    account.violations += [] if late_allowed else late
-    writes = list(noted.of("write"))
+    campaign.violations += check_holders(holds.values()) + check_fences(fenced)
+    campaign.violations += [] if late_allowed else late
     after_release = succession.after_release()
     return {
         "locks acquired": len(holds),
         "checks passed": sum(len(hold.passed) for hold in holds.values()),
-        "checks that found the lock lost": sum(note.kind == "lost" for note in noted.notes),
-        "fenced writes": sum(call.ok for call in writes),
-        "fenced writes refused": sum(call.error == LockLost.__name__ for call in writes),
+        "checks that found the lock lost": len(noted.notes_of("lost")),
+        "fenced writes": len(noted.acknowledged("write")),
+        "fenced writes refused": sum(call.error == LockLost.__name__ for call in noted.of("write")),
         "release to the next in line": distribution(after_release),
         "of these above 20 ms": sum(each > 0.02 for each in after_release),
         "death of the holder to the next in line": distribution(after_death),

@@ -2,101 +2,72 @@
 
 from __future__ import annotations
 
-import random
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from tests.campaigns.account import Account
-from tests.campaigns.faults import Busyness, Faults, Trouble
-from tests.campaigns.work import Journals
-from tests.processes import Died, Network, Process, Refused, equal_copies, processes, start_all
+from tests.campaigns.faults import Faults
+from tests.campaigns.loops import Busyness
+from tests.campaigns.work import read
+from tests.processes import Network, equal_copies, processes, start_all
 
 WORK = "tests.campaigns.work"
 
 
-@contextmanager
-def campaign_of(
-    module: str, root: Path, journals: Path, *, work: dict[str, Any] | None = None, **arguments: Any
-) -> Iterator[list[Process]]:
-    """Start three nodes. Each process runs the loops of `module` whenever it is started."""
-    journals.mkdir()
-    on_open = [[WORK, "begin", str(journals), module, work or {}]]
-    with processes(root, 3, on_open=on_open, **arguments) as nodes:
-        yield nodes
-
-
-class Campaign:
-    """Three nodes that run the loops of one module, with fault injection and the checks at the end."""
+class Campaign(Account):
+    """Three nodes that run the loops of one module. After the `with` block, `noted` has their journals."""
 
     def __init__(
         self,
         module: str,
         root: Path,
-        seed: int,
-        say: Callable[[str], None],
-        lasting: Sequence[float],
-        *,
+        seed: int = 0,
+        lasting: Sequence[float] = (),
         options: dict[str, Any] | None = None,
-        work: dict[str, Any] | None = None,
+        **work: object,
     ) -> None:
-        """`lasting`: the possible durations of a fault, in seconds. `options` are the nodes' `Options`; `work` is
-        passed to the module's `loops`."""
-        self.account, self.rng, self.journals, self.elapsed = Account(), random.Random(seed), root / "journals", 0.0
+        """`seed` and `lasting` are for `faults`. Without `lasting`, there are no proxies between the nodes. `options`
+        are the nodes' `Options`. `work` is passed to the module's `begin`."""
+        self._journals = root / "journals"
+        self._journals.mkdir()
+        on_open = [[WORK, "begin", str(self._journals), module, work]]
         with ExitStack() as stack:
             self._busy = stack.enter_context(Busyness())
-            network = stack.enter_context(Network(3))
-            self.nodes = stack.enter_context(
-                campaign_of(module, root, self.journals, network=network, options=options or {}, work=work)
-            )
-            self.faults = Faults(self.nodes, network, self.rng, lasting)
-            self._trouble = Trouble(self.nodes, self.faults, self.account, say)
+            network = stack.enter_context(Network(3)) if lasting else None
+            self.nodes = stack.enter_context(processes(root, network=network, options=options, on_open=on_open))
             self._open = stack.pop_all()
+        super().__init__()
+        self.faults = Faults(self, self.nodes, network, seed, lasting)
 
-    def __enter__(self) -> Campaign:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self._open.close()
+        self.noted = read(self._journals)
+        self.violations += self.noted.broken()
 
-    def run(self, seconds: float, plan: Sequence[str]) -> dict[str, Any]:
-        """Inject the faults of `plan`, or random ones for `seconds` if it is empty. Returns the dict's content at the
-        end."""
-        for _ in self._trouble.plan(seconds, plan, self.rng):
-            pass
-        self.elapsed = time.monotonic() - self._trouble.start
-        return finish(self.nodes, self.account)
+    def finish(self, settle: float = 0.0) -> dict[str, Any]:
+        """Stop the loops that write, wait `settle` seconds, and stop the watchers. Returns the dict's content."""
+        self._seconds = self.elapsed
+        content: dict[str, Any] = {}
+        with self.failures_are_violations():
+            start_all(self.nodes)
+            self._stop(watchers=False)
+            time.sleep(settle)
+            content = equal_copies(self.nodes)
+            self._stop(watchers=True)
+        return content
 
-    def summary(self, noted: Journals, figures: dict[str, Any]) -> dict[str, Any]:
+    def _stop(self, *, watchers: bool) -> None:
+        for asked in [node.submit("run", WORK, "stop", watchers) for node in self.nodes]:
+            self.violations += asked.result(90).result()
+
+    def summary(self, figures: dict[str, Any]) -> dict[str, Any]:
         """Return `figures` and what every campaign reports."""
-        return {
-            "seconds": round(self.elapsed, 1),
-            **figures,
-            "faults": self._trouble.summary(),
-            "errors": noted.errors(),
-            "machine": self._busy.summary(),
-            "violations": self.account.violations[:20],
-        }
-
-
-def finish(nodes: list[Process], account: Account, settle: float = 0.0) -> dict[str, Any]:
-    """Stop the loops that write, wait `settle` seconds, and stop the watchers. Returns the dict's content. Any error is
-    recorded as a violation."""
-    content: dict[str, Any] = {}
-    try:
-        start_all(nodes)
-        stop(nodes, account, watchers=False)
-        time.sleep(settle)
-        content = equal_copies(nodes)
-        stop(nodes, account, watchers=True)
-    except (AssertionError, Died, Refused) as error:
-        account.violated(f"{type(error).__name__}: {error}")
-    return content
-
-
-def stop(nodes: list[Process], account: Account, *, watchers: bool) -> None:
-    """Stop the watchers, or all other loops."""
-    for asked in [node.submit("run", WORK, "stop", watchers) for node in nodes]:
-        account.violations += asked.result(90).result()
+        self.errors = [call.error for call in self.noted.calls if call.error is not None]
+        usual = {"faults": self.faults.summary(), "machine": self._busy.summary()}
+        return super().summary({"seconds": round(self._seconds, 1), **figures, **usual})

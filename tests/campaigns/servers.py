@@ -12,16 +12,16 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections import Counter
 from math import inf
 from pathlib import Path
 from typing import Any
 
 from replidict import ReplicatedDict
-from tests.campaigns.account import Account, distribution
+from tests.campaigns.account import Account
 from tests.campaigns.shared import QUICK, check
 from tests.campaigns.work import read
-from tests.campaigns.workers import PATIENCE, Clients, HostOfWorkers, Kill, Told, summary
+from tests.campaigns.workers import PATIENCE, Clients, HostOfWorkers
 from tests.clusters import wait_until
 from tests.processes import ROOT, own_addresses
 
@@ -59,16 +59,14 @@ def _servers() -> dict[str, list[str]]:
 SERVERS = _servers()
 
 
-def run(
-    root: Path, *, seconds: float, seed: int, only: str = "", say: Callable[[str], None] = lambda line: None
-) -> dict[str, Any]:
+def run(root: Path, *, seconds: float, seed: int, only: str = "") -> dict[str, Any]:
     """Run each server whose name begins with `only` for `seconds`, and return the summary."""
     rng, found, violations = random.Random(seed), {}, []
     for number, name in enumerate([name for name in (*SERVERS, "Celery") if name.startswith(only)]):
         (place := root / str(number)).mkdir()
         how = (rng.choice([signal.SIGTERM, signal.SIGINT]), rng.random() < 0.5)
         found[name] = one = _celery(place, seconds) if name == "Celery" else _serve(place, name, seconds, rng, how)
-        say(f"{name}: {one}")
+        print(f"{name}: {one}", flush=True)
         violations += [f"{name}: {each}" for each in one["violations"]]
     return {"servers": found, "violations": violations}
 
@@ -79,32 +77,27 @@ def _serve(
     (address,) = own_addresses(1)
     (config := root / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\n")
     named = dict(zip(("HOST", "PORT"), address.rsplit(":", 1), strict=True), ADDRESS=address, CONFIG=str(config))
-    host, account, kills = HostOfWorkers(root, 0, address), Told(), list[Kill]()
+    host, kills = HostOfWorkers(root, 0, address), 0
     if name.startswith("uWSGI"):  # its master signals the workers, which may hang if they get two signals
         how = (signal.SIGTERM, False)
     try:
         host.start([named.get(word, word) for word in SERVERS[name]], durability="process")
         wait_until(lambda: "value" in host.ask("/held"), f"{name} serves", PATIENCE)
-        load = Clients([host], account, 6, 0.02)
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        with Clients([host], 6, 0.02) as load:
+            account = load.account
+            while account.elapsed < seconds:
+                time.sleep(EVERY)
+                host.kill_worker(rng)
+                kills += 1
             time.sleep(EVERY)
-            kills.append(Kill(0, host.kill_worker(rng), time.monotonic()))
-        time.sleep(EVERY)
-        ended = host.end(how[0], group=how[1])
-        load.stop()
-        account.violations += ended
+            account.violations.extend(host.end(how[0], group=how[1]))
         with ReplicatedDict[str, Any](host.path, options=QUICK) as d:
-            content = dict(d.items())
-        found = summary(account, kills, content, EVERY, inf)
-        del found["served_again"]  # recycled workers don't answer again
-        found["an answer"] = distribution(ended - begun for _, begun, ended in account.served[0])
-        refused = {error: count for error, count in account.errors.items() if error not in NO_FAULT}
-        if refused:
-            found["violations"].append(f"requests were answered with errors: {refused}")
+            found = {"kills": kills, **load.check(dict(d.items()))}
+        if refused := Counter(error for error in account.errors if error not in NO_FAULT):
+            account.violated(f"requests were answered with errors: {dict(refused)}")
         if "Traceback" in (log := host.log.read_text()):
             found["log"] = log[log.index("Traceback") :][:3000]
-        return {"ended by": f"{how[0].name} to {'all' if how[1] else 'the first process'}", **found}
+        return account.summary({"ended by": f"{how[0].name} to {'all' if how[1] else 'the first process'}", **found})
     except BaseException:
         print(host.log.read_text()[-10_000:], file=sys.stderr)
         raise
@@ -114,10 +107,9 @@ def _serve(
 
 TASKS = """
 import os, random, signal, threading
-from pathlib import Path
 from celery import Celery
 from replidict import Options, ReplicatedDict
-from tests.campaigns.work import Journal, Work
+from tests.campaigns.work import Work
 
 app = Celery("tasks", broker="filesystem://")
 d = ReplicatedDict("d", share=True, options=Options(durability="process"))
@@ -125,7 +117,7 @@ works = {}
 
 @app.task(name="write")
 def write(number):
-    work = works.get(os.getpid()) or works.setdefault(os.getpid(), Work(d, Journal(Path("journals"), "task")))
+    work = works.get(os.getpid()) or works.setdefault(os.getpid(), Work(d, "journals", "task"))
     work.call("add", {"key": f"a{number}", "value": number}, d.add, f"a{number}", number)
     work.call("count", {}, d.increment, "n")
     if random.random() < 0.03:
@@ -172,5 +164,4 @@ def _celery(root: Path, seconds: float) -> dict[str, Any]:
         content = dict(d.items())
     noted = read(journals)
     killed = {call.pid: call.call for call in noted.calls if call.ret is None}
-    found = check(noted, content, killed, [], account, inf, inf)
-    return {"kills": len(killed), **found, "violations": account.violations}
+    return account.summary({"kills": len(killed), **check(noted, content, killed, [], account, inf, inf)})

@@ -12,7 +12,6 @@ import random
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +23,7 @@ from typing import Any
 from replidict import Options, ReplicatedDict
 from tests.campaigns import work
 from tests.campaigns.account import Account, distribution
-from tests.campaigns.faults import Busyness
+from tests.campaigns.loops import Busyness, Loops
 from tests.campaigns.work import END, FORK, Journals, read
 from tests.clusters import wait_until
 from tests.processes import ROOT
@@ -39,20 +38,20 @@ MOST = 6
 QUICK = Options(durability="process")
 
 
-class Starved:
+class Starved(Loops):
     """Measures how long node processes wait for a CPU. This time is not counted, because it says nothing about
     replidict."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._stop = path, threading.Event()
+        super().__init__()
         self.waits: list[tuple[float, float]] = []
         """Tuples: the time of a measurement, and how many seconds the node process had waited since the one before."""
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self.start(self._look, path)
 
-    def _look(self) -> None:
+    def _look(self, path: Path) -> None:
         known: dict[int, float] = {}
-        while not self._stop.wait(0.1):
-            for pid in node_processes(self._path):
+        for _ in self.rounds(0.1):
+            for pid in node_processes(path):
                 with suppress(OSError):  # the process has ended, or the kernel has no `schedstat`
                     waited = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
                     self.waits.append((time.monotonic(), waited - known.get(pid, 0.0)))
@@ -61,14 +60,6 @@ class Starved:
     def between(self, begun: float, ended: float) -> float:
         """Return the seconds between two times, without those in which the node process waited for a CPU."""
         return max(ended - begun - sum(waited for at, waited in self.waits if begun < at < ended + 0.2), 0.0)
-
-    def __enter__(self) -> Starved:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._stop.set()
-        self._thread.join()
 
 
 class Programs:
@@ -92,7 +83,7 @@ class Programs:
         }
 
     def alive(self) -> list[int]:
-        """Return the pids of the running programs, except those that were told to end."""
+        """Return the pids of the running programs, except those that were signalled to end."""
         pids = [int(each.name.split()[1]) for each in self.journals.iterdir()]
         return [pid for pid in sorted(pids) if pid not in self.dead and is_alive(pid)]
 
@@ -146,28 +137,21 @@ class Programs:
 
 
 def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    within: float = 3.0,
-    node_within: float = 1.5,
-    gone_within: float = 5.0,
-    say: Callable[[str], None] = lambda line: None,
+    root: Path, *, seconds: float, seed: int, within: float = 3.0, node_within: float = 1.5, gone_within: float = 5.0
 ) -> dict[str, Any]:
-    rng, account, begun = random.Random(seed), Account(), time.monotonic()
+    rng, account = random.Random(seed), Account()
     programs, done, gone = Programs(root, rng), Counter[str](), list[tuple[float, float]]()
     with Busyness() as busy, Starved(programs.path) as starved:
         try:
-            while time.monotonic() - begun < seconds:
-                for kind in _plan(programs, rng, begun + seconds):
+            while account.elapsed < seconds:
+                for kind in _plan(programs, rng, account.began + seconds):
                     programs.kinds[kind]()
                     done[kind] += 1
-                    say(f"{time.monotonic() - begun:6.1f} s  {kind:<22} programs: {len(programs.alive())}")
+                    account.say(f"{kind:<22} programs: {len(programs.alive())}")
                     time.sleep(rng.choice([0.0, 0.1, 0.5, 1.5]))
                 how = rng.choice([END, signal.SIGKILL])
                 gone.append(times := programs.end_all(how))
-                say(f"{times[1] - begun:6.1f} s  all ended by {how.name}, all gone after {times[1] - times[0]:.2f} s")
+                account.say(f"all ended by {how.name}, all gone after {times[1] - times[0]:.2f} s")
         except BaseException:
             print(programs.log.read_text()[-10_000:] if programs.log.exists() else "", file=sys.stderr)
             raise
@@ -179,16 +163,15 @@ def run(
     if max(left, default=0.0) > gone_within:
         account.violated(f"something was left {max(left):.1f} s after the last program had gone")
     noted = read(programs.journals)
-    return {
-        "seconds": round(time.monotonic() - begun, 1),
+    figures = {
+        "seconds": round(account.elapsed, 1),
         "programs": len({call.pid for call in noted.calls}),
         "done": dict(sorted(done.items())),
         "all gone": distribution(left),
         **check(noted, content, programs.dead, programs.node_killed, account, within, node_within, starved.between),
-        "errors": noted.errors(),
         "machine": busy.summary(),
-        "violations": account.violations[:20],
     }
+    return account.summary(figures)
 
 
 def _plan(programs: Programs, rng: random.Random, until: float) -> Iterator[str]:
@@ -216,12 +199,10 @@ def check(
 
     `dead` says when each program was stopped or killed.
     """
-    for broken in noted.broken():
-        account.violated(broken)
-    for note in noted.notes:
-        if note.kind == "unread":
-            account.violated(f"process {note.pid} does not read {note.what['key']}, which it wrote")
-    totals, unknown, lasted = list[int](), 0, list[float]()
+    account.violations += noted.broken()
+    for note in noted.notes_of("unread"):
+        account.violated(f"process {note.pid} does not read {note.what['key']}, which it wrote")
+    lasted: list[float] = []
     answers: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
     for call in noted.calls:
         # A call without an answer lasted at least until its program was stopped or killed.
@@ -230,20 +211,14 @@ def check(
         answers[call.pid].append((call.call, ret))
         if lasted[-1] > within:
             account.violated(f"process {call.pid}: {call.kind} {call.what} took {lasted[-1]:.2f} s: {call.error}")
-        if call.error not in (None, "Died"):
-            account.violated(f"process {call.pid}: {call.kind} {call.what}: {call.error}: {call.text}")
-        if call.kind == "count" and call.ok:
-            totals.append(call.value)
-        elif call.kind == "count":
-            unknown += not call.surely_not
-        elif call.ok and not call.value:
-            account.violated(f"{call.what['key']} was there the first time: it was added twice")
-        elif not call.surely_not:
-            (account.added if call.ok else account.maybe_added)[call.what["key"]] = call.what["value"]
-    lost = account.lost(content)
-    counter = account.adds_up("n", content.get("n", 0), len(totals), unknown)
-    if len(set(totals)) < len(totals):
-        account.violated(f"n had a value twice: {counter}")
+        if call.error is not None:
+            account.note_error(call.error, f"process {call.pid}: {call.kind} {call.what}: {call.text}", ["Died"])
+        if call.surely_not:
+            continue
+        if call.kind == "count":
+            account.note_increment("n", call.value)
+        else:
+            account.note_add(call.what["key"], call.what["value"], call.value)
     went_on = [
         between(max(last for last in node_killed if last < answered), answered)  # it may have been killed again
         for at in node_killed
@@ -253,13 +228,8 @@ def check(
     if late:
         account.violated(f"{len(late)} times a program wrote again more than {node_within:g} s after the node process "
                          f"was killed, {max(late):.2f} s at most")  # fmt: skip
-    return {
-        "added and kept": len(account.added) - len(lost),
-        "lost": len(lost),
-        "counter": counter,
-        "a call": distribution(lasted),
-        "write after a kill of the node": distribution(went_on),
-    }
+    times = {"a call": distribution(lasted), "write after a kill of the node": distribution(went_on)}
+    return account.check(content, "n") | times
 
 
 def _went_on(at: float, answers: dict[int, list[tuple[float, float]]]) -> Iterator[float]:

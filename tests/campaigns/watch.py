@@ -11,22 +11,20 @@ from __future__ import annotations
 
 import random
 import subprocess
-import threading
-import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from replidict import Options, ReplicatedDict, TransactionConflict
+from replidict import HistoryLost, Options, ReplicatedDict, TransactionConflict
 from replidict.http.app import asgi
 from replidict.http.server import HttpServer, listening
-from tests.campaigns.account import Account
-from tests.campaigns.check_watch import Telling, Truth, Write, check_final, check_telling, check_writes
+from tests.campaigns.check_watch import Feed, Truth, Write, check_feed, check_final, check_writes
+from tests.campaigns.faults import USUAL
+from tests.campaigns.loops import Loops
 from tests.campaigns.run import Campaign
-from tests.campaigns.work import Journals, Work, read
+from tests.campaigns.work import Journals, Work, listed
+from tests.clusters import wait_until
 from tests.event_source import EventSource, Stream
 from tests.processes import Process
 
@@ -45,33 +43,25 @@ WANTS: dict[str, Callable[[str], bool] | None] = {
 # -- in the process of a node ---------------------------------------------------------------------------------------
 
 
-def loops(work: Work) -> tuple[list[Callable[[], None]], list[Callable[[], None]]]:
+def begin(work: Work) -> None:
     d = work.d
     host, port = str(d.status().address).rsplit(":", 1)
     HttpServer(asgi(d), listening(f"{host}:{int(port) + 1000}"), Options()).start()
-    watches = {
-        "everything": d.watch(snapshot=True, resync=True),
-        "late": d.watch(snapshot=True, resync=True),
-        "prefix": d.watch(prefix=PREFIX, snapshot=True, resync=True),
-        "one": d.watch(ONE, snapshot=True, resync=True),
-    }
 
-    def late() -> float:
+    def lag() -> float:
         return work.rng.uniform(0, 4) if work.rng.random() < 0.01 else 0.0
 
-    return (
-        [partial(write, work, number) for number in range(WRITERS)],
-        [partial(work.follow, name, watch, late if name == "late" else lambda: 0.0) for name, watch in watches.items()],
-    )
+    work.start(Work.follow, "everything", d.watch(snapshot=True, resync=True), watcher=True)
+    work.start(Work.follow, "late", d.watch(snapshot=True, resync=True), lag, watcher=True)
+    work.start(Work.follow, "prefix", d.watch(prefix=PREFIX, snapshot=True, resync=True), watcher=True)
+    work.start(Work.follow, "one", d.watch(ONE, snapshot=True, resync=True), watcher=True)
+    work.start(write, threads=WRITERS)
 
 
-def write(work: Work, number: int) -> None:
+def write(work: Work) -> None:
     """Run random commands, which write one key, write several, or delete one and write another."""
-    d, rng, count = work.d, work.rng, 0
-    while not work.stopping.is_set():
-        work.pause(PAUSE)
-        count += 1
-        name = f"{work.name}.{number}.{count}"
+    d, rng = work.d, work.rng
+    for name in work.rounds(PAUSE):
         kind = rng.choice(["set", "update", "transaction"])
         if kind == "set":
             work.call("set", {"id": name}, d.set, rng.choice(KEYS), [name, 1], timeout=5)
@@ -93,111 +83,111 @@ def replace(d: ReplicatedDict[Any, Any], name: str, rng: random.Random) -> int:
     return t.revision or 0
 
 
+def look(d: ReplicatedDict[Any, Any], after: int | None, limit: int) -> tuple[list[Any], int | None]:
+    """Return up to `limit` changes after the revision `after`, or from a snapshot on if that is None, and the revision
+    that the watch has reached, or None if its history is lost. Stops early if no change arrives for half a second."""
+    changes: list[Any] = []
+    with suppress(HistoryLost), d.watch(snapshot=True) if after is None else d.watch(after=after) as watch:
+        while len(changes) < limit and (change := watch.next(0.5)) is not None:
+            changes.append(listed(change))
+        return changes, watch.revision
+    return changes, None
+
+
 # -- watchers that move from node to node -----------------------------------------------------------------------------
 
 
-class Mover:
-    """Watches all keys on one node after the other, each time from where it stopped on the previous one."""
+class Wanderer(Loops):
+    """A watcher of all keys that moves from node to node. If the history is lost, it begins a new `Feed`."""
 
-    def __init__(self, nodes: list[Process], rng: random.Random) -> None:
-        self.tellings: list[Telling] = []
-        self.moves = self.lost = 0
-        self._nodes, self._rng = nodes, rng
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._move, daemon=True)
-        self._thread.start()
+    def __init__(self, name: str, nodes: list[Process], seed: int) -> None:
+        super().__init__()
+        self.name, self._nodes, self._rng = name, nodes, random.Random(f"{seed} {name}")
+        self.feeds: list[Feed] = []
+        self._moves = self._lost = 0
 
-    def _move(self) -> None:
+    def _arrive(self, *, anew: bool) -> Feed:
+        """Count a move, and return the `Feed` to continue."""
+        self._moves += 1
+        if anew:
+            self.feeds.append(Feed(f"{self.name}, {len(self.feeds)}"))
+        return self.feeds[-1]
+
+    def summary(self) -> dict[str, int]:
+        changes = sum(len(each.changes) for each in self.feeds)
+        return {"changes": changes, "moves": self._moves, "begun anew": self._lost}
+
+
+class Mover(Wanderer):
+    """Watches in the process of one node after the other, each time from where it stopped on the previous one."""
+
+    def move(self) -> None:
         after: int | None = None
-        while not self._stopping.is_set():
+        for _ in self.rounds():
             node = self._rng.choice(self._nodes)
             if node.paused or not node.alive:
-                self._stopping.wait(0.05)
-                continue
-            after = self.look(node, after)
+                self.stopping.wait(0.05)
+            else:
+                after = self._look(node, after)
 
-    def look(self, node: Process, after: int | None) -> int | None:
+    def _look(self, node: Process, after: int | None) -> int | None:
         """Read changes after the revision `after` on `node`. Returns the revision up to which all changes have been
         read, or None if the node no longer has the history."""
-        answer = node.call("run", "tests.campaigns.work", "look", after, self._rng.randrange(1, 300), 0.5)
+        answer = node.call("run", __name__, "look", after, self._rng.randrange(1, 300))
         if not answer.ok:
             return after
-        if after is None:
-            self.tellings.append(Telling(f"one that moves, {len(self.tellings)}"))
-        telling, found = self.tellings[-1], answer.value
-        telling.told += [(revision, kind, events) for revision, kind, events in found["told"]]
-        self.moves += 1
-        if "lost" in found:
-            self.lost += 1
+        feed, (changes, reached) = self._arrive(anew=after is None), answer.value
+        feed.changes += changes
+        if reached is None:
+            self._lost += 1
             return None
-        telling.until = max(found["revision"], telling.until or 0)
-        return telling.until
+        feed.until = max(reached, feed.until or 0)
+        return feed.until
 
-    def stop(self) -> None:
+    def finish(self) -> None:
         """Stop moving, and read the remaining changes on the first node."""
-        self._stopping.set()
-        self._thread.join(60)
-        if self.tellings and self.tellings[-1].until is not None:
-            after: int | None = self.tellings[-1].until
-            while (reached := self.look(self._nodes[0], after)) is not None and reached != after:
-                after = reached
+        self.stop()
+        after = self.feeds[-1].until if self.feeds else None
+        while after is not None and (reached := self._look(self._nodes[0], after)) != after:
+            after = reached
 
 
-class HttpFollower:
+class HttpFollower(Wanderer):
     """Reads all changes from `/watch`, and reconnects to another node when the current one dies or goes silent."""
 
-    def __init__(self, name: str, open_stream: Callable[..., Any], nodes: list[Process], rng: random.Random) -> None:
-        self.tellings: list[Telling] = []
-        self.moves = self.lost = 0
-        self._name, self._open, self._nodes, self._rng = name, open_stream, nodes, rng
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._follow, daemon=True)
-        self._thread.start()
+    _latest = 0  # the revision of the last change
 
-    def _follow(self) -> None:
+    def follow(self, open_stream: Callable[..., Any]) -> None:
         last_id: str | None = None
         refused: set[Process] = set()
-        while not self._stopping.is_set():
+        for _ in self.rounds(0.05):
             node = self._rng.choice(self._nodes)
-            try:
-                with self._open(node.address, last_id) as stream:
-                    if stream.status == 200:
-                        refused.clear()
-                        last_id = self._read(stream, last_id)
-                    elif stream.status == 410:  # the node no longer has the changes after `last_id`
-                        refused.add(node)
-            except OSError:
-                pass
+            with suppress(OSError), open_stream(node.address, last_id) as stream:
+                if stream.status == 200:
+                    refused.clear()
+                    last_id = self._read(stream, self._arrive(anew=last_id is None))
+                elif stream.status == 410:  # the node no longer has the changes after `last_id`
+                    refused.add(node)
             if len(refused) == len(self._nodes):
-                last_id, self.lost = None, self.lost + 1
+                last_id, self._lost = None, self._lost + 1
                 refused.clear()
-            self._stopping.wait(0.05)
 
-    def _read(self, stream: Stream, last_id: str | None) -> str | None:
-        self.moves += 1
-        if last_id is None:
-            self.tellings.append(Telling(f"{self._name}, {len(self.tellings)}"))
-        telling = self.tellings[-1]
-        try:
+    def _read(self, stream: Stream, feed: Feed) -> str | None:
+        with suppress(OSError, ValueError):  # the node died in the middle of an event
             while (said := stream.event()) is not None:
                 name, data = said
                 assert name == "message", said
                 events = [[each["kind"], each["key"], each.get("value"), each["previous"]] for each in data["events"]]
-                telling.told.append((data["revision"], "changes", events))
-        except (OSError, ValueError):  # the node died in the middle of an event
-            pass
+                feed.changes.append((data["revision"], "changes", events))
+                self._latest = data["revision"]
         return stream.last_id
 
-    def stop(self, last: int) -> None:
+    def finish(self, last: int) -> None:
         """Stop when the revision `last` has arrived, or after 30 s; then the checks report what is missing."""
-        deadline = time.monotonic() + 30
-        while not self.tellings or not self.tellings[-1].told or self.tellings[-1].told[-1][0] < last:
-            if time.monotonic() > deadline:
-                break
-            time.sleep(0.02)
-        self._stopping.set()
-        self._thread.join(60)
-        self.tellings[-1].until = last
+        with suppress(AssertionError):
+            wait_until(lambda: self._latest >= last, "the last change has arrived", 30)
+        self.stop()
+        self.feeds[-1].until = last
 
 
 @contextmanager
@@ -238,84 +228,57 @@ def curl(address: str, last_id: str | None) -> Iterator[CurlStream]:
 # -- the campaign ---------------------------------------------------------------------------------------------------
 
 
-def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    say: Callable[[str], None] = lambda line: None,
-    plan: Sequence[str] = (),
-) -> dict[str, Any]:
-    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
-    injected for `seconds`."""
+def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
+    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
     lasting, options = (0.3, 1.0) if plan else (0.3, 1.0, 2.5, 4.0), {"log_retain": 2000, "history_entries": 5000}
-    with Campaign(__name__, root, seed, say, lasting, options=options) as campaign:
-        campaign.faults.with_changes_of_members()
-        nodes, rng = campaign.nodes, campaign.rng
-        mover = Mover(nodes, random.Random(seed))
-        followers = [HttpFollower("curl -N", curl, nodes, rng), HttpFollower("EventSource", browser, nodes, rng)]
-        content = campaign.run(seconds, plan)
-        mover.stop()
-        last = int(nodes[0].status()["revision"])
+    with Campaign(__name__, root, seed, lasting, options) as campaign:
+        mover = Mover("after=", campaign.nodes, seed)
+        mover.start(mover.move)
+        followers = [HttpFollower(name, campaign.nodes, seed) for name in ("curl -N", "EventSource")]
+        for follower, open_stream in zip(followers, (curl, browser), strict=True):
+            follower.start(follower.follow, open_stream)
+        campaign.faults.inject(seconds, plan, (*USUAL, "replace one"))
+        content = campaign.finish()
+        mover.finish()
+        last = int(campaign.nodes[0].status()["revision"])
         for follower in followers:
-            follower.stop(last)
-    noted = read(campaign.journals)
-    tellings = in_processes(noted) + mover.tellings
-    streams = [telling for follower in followers for telling in follower.tellings]
-    return campaign.summary(
-        noted,
-        {
-            **checked(campaign.account, noted, tellings, streams, content),
-            "moves": {"after=": mover.moves, "begun anew": mover.lost},
-            "over HTTP": {
-                follower._name: {
-                    "told": sum(len(each.told) for each in follower.tellings),
-                    "connections": follower.moves,
-                    "begun anew": follower.lost,
-                }
-                for follower in followers
-            },
-        },
-    )
+            follower.finish(last)
+    feeds = in_processes(campaign.noted) + [feed for each in (mover, *followers) for feed in each.feeds]
+    moves = {"between processes": mover.summary(), "over HTTP": {each.name: each.summary() for each in followers}}
+    return campaign.summary(checked(campaign, feeds, content) | moves)
 
 
-def in_processes(noted: Journals) -> list[Telling]:
+def in_processes(noted: Journals) -> list[Feed]:
     """Return what the watches in the nodes' processes delivered."""
-    found: defaultdict[tuple[int, str], Telling] = defaultdict(lambda: Telling(""))
-    for note in noted.notes:
-        if note.kind in ("told", "read"):
-            name = note.what["watch"]
-            telling = found[note.pid, name]
-            telling.name, telling.wants = f"{name} of process {note.pid} at {note.node}", WANTS[name]
-            if note.kind == "read":
-                telling.until = note.what["revision"]
-            else:
-                telling.told.append((note.what["revision"], note.what["change"], note.what["events"]))
+    found: dict[str, Feed] = {}
+    for note in noted.notes_of("change", "read"):
+        name = f"{note.what['watch']} of process {note.pid} at {note.node}"
+        feed = found.setdefault(name, Feed(name, WANTS[note.what["watch"]]))
+        if note.kind == "read":
+            feed.until = note.what["revision"]
+        else:
+            feed.changes.append(note.what["change"])
     return list(found.values())
 
 
-def checked(
-    account: Account, noted: Journals, tellings: list[Telling], streams: list[Telling], content: dict[str, Any]
-) -> dict[str, Any]:
-    """Add all violations to the account, and return the figures for the summary."""
-    truth = Truth([*tellings, *streams])
-    commands = [call for kind in ("set", "update", "transaction") for call in noted.of(kind)]
+def checked(campaign: Campaign, feeds: list[Feed], content: dict[str, Any]) -> dict[str, Any]:
+    """Add all violations to the campaign, and return the figures for the summary."""
+    truth, commands = Truth(feeds), campaign.noted.of("set", "update", "transaction")
     done = [Write(call.what["id"], call.value if call.kind != "update" else None) for call in commands if call.ok]
     refused = [call.what["id"] for call in commands if call.surely_not]
     wrong, unseen = check_writes(truth, done, refused)
-    wrong += truth.violations + check_final(truth, content) + noted.broken()
-    for telling in [*tellings, *streams]:
-        wrong += check_telling(telling, truth)
-    account.violations += wrong
+    campaign.violations += wrong + truth.violations + check_final(truth, content)
+    for feed in feeds:
+        campaign.violations += check_feed(feed, truth)
     conflicts = sum(call.error == TransactionConflict.__name__ for call in commands)
     return {
         "commands": len(done),
         "refused": len(refused) - conflicts,
         "conflicts": conflicts,
-        "acknowledged, and nobody looked": unseen,
-        "watches": len(tellings) + len(streams),
-        "changes told": sum(len(each.told) for each in [*tellings, *streams]),
-        "snapshots told": sum(kind == "snapshot" for each in tellings for _, kind, _ in each.told),
+        "acknowledged, but seen by no watch": unseen,
+        "watches": len(feeds),
+        "changes delivered": sum(len(each.changes) for each in feeds),
+        "snapshots delivered": sum(kind == "snapshot" for each in feeds for _, kind, _ in each.changes),
         "revisions": truth.last,
-        "revisions that were told": len(truth.log),
+        "revisions that were delivered": len(truth.log),
     }

@@ -1,7 +1,7 @@
 """Loops that run in a node's process during a campaign, and the journal of their calls.
 
-The node's process calls `begin` when it has opened its dict (`Process(on_open=...)`). The campaign's module defines the
-loops in its function `loops`. The journal is a file, so it survives `kill -9`. It has one line before each call and one
+The node's process calls `begin` when it has opened its dict (`Process(on_open=...)`). The campaign's module starts the
+loops in its own `begin`. The journal is a file, so it survives `kill -9`. It has one line before each call and one
 for its result. Times are `time.monotonic`, a clock that all processes of the machine share.
 """
 
@@ -15,34 +15,22 @@ import sys
 import threading
 import time
 import traceback
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import import_module
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from replidict import ClosedError, HistoryLost, NotCommitted, Options, ReplicatedDict, ReplidictError
+from replidict import Change, ClosedError, NotCommitted, Options, ReplicatedDict, ReplidictError
 from replidict.api.watch import Watch
 
 PATIENCE = 60.0
 """How long `Work.stop` waits for the loops to end, in seconds."""
 
 
-class Journal:
-    """This process's journal."""
-
-    def __init__(self, directory: Path, name: str) -> None:
-        self._file = os.open(directory / f"{name} {os.getpid()}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-
-    def note(self, kind: str, **what: Any) -> None:
-        """Append a line with the current time."""
-        os.write(self._file, json.dumps([time.monotonic(), kind, what], default=list).encode() + b"\n")
-
-
-class Told(NamedTuple):
+class Result(NamedTuple):
     """The result of a call: its value, or the name of the error."""
 
     value: Any
@@ -50,12 +38,13 @@ class Told(NamedTuple):
 
 
 class Work:
-    """Runs the loops of this process."""
+    """Runs the loops of this process, and writes its journal."""
 
-    def __init__(self, d: ReplicatedDict[Any, Any], journal: Journal) -> None:
-        self.d, self.journal = d, journal
+    def __init__(self, d: ReplicatedDict[Any, Any], journals: str, node: str) -> None:
+        self.d = d
+        self._journal = os.open(Path(journals, f"{node} {os.getpid()}"), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self.rng = random.Random()
-        self.name = f"{os.getpid()}"
+        self.name = f"{os.getpid()}.{time.monotonic_ns()}"  # a pid alone may be used again
         self.stopping = threading.Event()
         """Set when the loops that write must stop."""
         self.over = threading.Event()
@@ -64,19 +53,25 @@ class Work:
         self._loops: list[threading.Thread] = []
         self._watchers: list[threading.Thread] = []
 
-    def begin(self, loops: list[Callable[[], None]], watchers: list[Callable[[], None]]) -> None:
-        """Start a thread for each loop and each watcher."""
-        for loop, threads in [(each, self._loops) for each in loops] + [(each, self._watchers) for each in watchers]:
-            threads.append(threading.Thread(target=self._run, args=(loop,), daemon=True))
-            threads[-1].start()
+    def note(self, kind: str, **what: Any) -> None:
+        """Append a line with the current time to the journal."""
+        os.write(self._journal, json.dumps([time.monotonic(), kind, what], default=list).encode() + b"\n")
 
-    def _run(self, loop: Callable[[], None]) -> None:
+    def start(self, loop: Callable[..., None], *arguments: object, threads: int = 1, watcher: bool = False) -> None:
+        """Run `loop(self, *arguments)` in new threads. A watcher runs until `over` is set, any other loop until
+        `stopping` is."""
+        for _ in range(threads):
+            thread = threading.Thread(target=self._run, args=(loop, *arguments), daemon=True)
+            (self._watchers if watcher else self._loops).append(thread)
+            thread.start()
+
+    def _run(self, loop: Callable[..., None], *arguments: object) -> None:
         try:
-            loop()
+            loop(self, *arguments)
         except ClosedError:
             pass  # the campaign has ended
         except Exception:  # noqa: BLE001 -- the campaign reports it
-            self.journal.note("broken", traceback=traceback.format_exc())
+            self.note("broken", traceback=traceback.format_exc())
 
     def stop(self, *, watchers: bool) -> list[str]:
         """Stop the watchers, or all other loops. Returns a message for each thread that does not end."""
@@ -87,22 +82,23 @@ class Work:
             thread.join(max(deadline - time.monotonic(), 0))
         return [f"{thread.name} in process {self.name} does not end" for thread in threads if thread.is_alive()]
 
-    def pause(self, seconds: float) -> None:
-        """Wait for a random time, `seconds` on average, or until the loops must stop."""
-        self.stopping.wait(self.rng.expovariate(1 / seconds))
+    def rounds(self, pause: float) -> Iterator[str]:
+        """Yield unique names until the loops must stop, each after a random time of `pause` seconds on average."""
+        while not self.stopping.wait(self.rng.expovariate(1 / pause)):
+            yield f"{self.name}.{next(self._numbers)}"
 
-    def call(self, kind: str, what: dict[str, Any], function: Callable[..., Any], *args: Any, **kwargs: Any) -> Told:
+    def call(self, kind: str, what: dict[str, Any], function: Callable[..., Any], *args: Any, **kwargs: Any) -> Result:
         """Call a function, and write the call and its result to the journal."""
         number = next(self._numbers)
-        self.journal.note("call", id=number, of=kind, what=what)
+        self.note("call", id=number, of=kind, what=what)
         try:
             value = function(*args, **kwargs)
         except ReplidictError as error:
             name, surely_not = type(error).__name__, isinstance(error, NotCommitted)
-            self.journal.note("answer", id=number, error=name, text=str(error)[:300], surely_not=surely_not)
-            return Told(None, name)
-        self.journal.note("answer", id=number, value=value)
-        return Told(value)
+            self.note("answer", id=number, error=name, text=str(error)[:300], surely_not=surely_not)
+            return Result(None, name)
+        self.note("answer", id=number, value=value)
+        return Result(value)
 
     def follow(self, name: str, watch: Watch[Any, Any], lag: Callable[[], float] = lambda: 0.0) -> None:
         """Write each change that a watch delivers to the journal, until `over` is set and no more changes arrive. `lag`
@@ -112,13 +108,17 @@ class Work:
                 over = self.over.is_set()
                 change = watch.next(0.1)
                 if change is not None:
-                    events = [[each.kind, each.key, each.value, each.previous] for each in change.events]
-                    self.journal.note("told", watch=name, revision=change.revision, change=change.kind, events=events)
+                    self.note("change", watch=name, change=listed(change))
                 elif over:
                     break
                 if not over and (late := lag()):
                     self.over.wait(late)
-            self.journal.note("read", watch=name, revision=watch.revision)
+            self.note("read", watch=name, revision=watch.revision)
+
+
+def listed(change: Change[Any, Any]) -> list[Any]:
+    """Return the revision, the kind and the events of a change, in a form that JSON can hold."""
+    return [change.revision, change.kind, [[each.kind, each.key, each.value, each.previous] for each in change.events]]
 
 
 _works: list[Work] = []
@@ -126,10 +126,8 @@ _works: list[Work] = []
 
 def begin(d: ReplicatedDict[Any, Any], directory: str, module: str, arguments: dict[str, Any]) -> None:
     """Start the loops of a campaign's module, with a journal in `directory`."""
-    work = Work(d, Journal(Path(directory), str(d.status().address)))
-    _works.append(work)
-    loops, watchers = import_module(module).loops(work, **arguments)
-    work.begin(loops, watchers)
+    _works.append(Work(d, directory, str(d.status().address)))
+    import_module(module).begin(_works[-1], **arguments)
 
 
 def stop(d: ReplicatedDict[Any, Any], watchers: bool) -> list[str]:
@@ -137,57 +135,23 @@ def stop(d: ReplicatedDict[Any, Any], watchers: bool) -> list[str]:
     return [line for work in _works for line in work.stop(watchers=watchers)]
 
 
-def hog(d: ReplicatedDict[Any, Any], threads: int, seconds: float) -> None:
-    """Run pure-Python busy loops in this process for `seconds`."""
-    end = time.monotonic() + seconds
-
-    def busy() -> None:
-        while time.monotonic() < end:
-            sum(range(1000))
-
-    for _ in range(threads):
-        threading.Thread(target=busy, daemon=True).start()
-
-
-def look(d: ReplicatedDict[Any, Any], after: int | None, limit: int, quiet: float) -> dict[str, Any]:
-    """Return up to `limit` changes after the revision `after`, or from a snapshot on if that is None. Stops early if no
-    change arrives for `quiet` seconds."""
-    told: list[Any] = []
-    try:
-        with d.watch(snapshot=True) if after is None else d.watch(after=after) as watch:
-            while len(told) < limit and (change := watch.next(quiet)) is not None:
-                events = [[each.kind, each.key, each.value, each.previous] for each in change.events]
-                told.append([change.revision, change.kind, events])
-            return {"told": told, "revision": watch.revision}
-    except HistoryLost as error:
-        return {"told": told, "lost": [error.oldest, error.current]}
-
-
 # -- a program that uses a shared dict, for `tests.campaigns.shared` --------------------------------------------------
 
 
-def shared_loops(work: Work) -> list[Callable[[], None]]:
-    """Return a loop that adds keys and one that increments a counter. Both check that they can read their own
-    writes."""
-    d, name = work.d, f"{work.name}.{time.monotonic_ns()}"
+def add_keys(work: Work) -> None:
+    """Add keys, and check that this process reads them."""
+    for number, name in enumerate(work.rounds(0.02)):
+        key = f"a{name}"
+        if work.call("add", {"key": key, "value": number}, work.d.add, key, number).value and work.d.get(key) != number:
+            work.note("unread", key=key)
 
-    def add() -> None:
-        number = 0
-        while not work.stopping.is_set():
-            number += 1
-            key = f"a{name}.{number}"
-            if work.call("add", {"key": key, "value": number}, d.add, key, number).value and d.get(key) != number:
-                work.journal.note("unread", key=key)
-            work.pause(0.02)
 
-    def count() -> None:
-        while not work.stopping.is_set():
-            value = work.call("count", {}, d.increment, "n").value
-            if value is not None and d.get("n", 0) < value:
-                work.journal.note("unread", key="n")
-            work.pause(0.02)
-
-    return [add, count]
+def count_up(work: Work) -> None:
+    """Increment a counter, and check that this process reads the increment."""
+    for _ in work.rounds(0.02):
+        value = work.call("count", {}, work.d.increment, "n").value
+        if value is not None and work.d.get("n", 0) < value:
+            work.note("unread", key="n")
 
 
 FORK, CHILD_DIED, END = signal.SIGUSR1, signal.SIGCHLD, signal.SIGTERM
@@ -199,21 +163,22 @@ def program(path: str, journals: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
 
     def begin() -> Work:
-        work = Work(d, Journal(Path(journals), "program"))
-        work.begin(shared_loops(work), [])
+        work = Work(d, journals, "program")
+        work.start(add_keys)
+        work.start(count_up)
         return work
 
     with ReplicatedDict[Any, Any](path, share=True, timeout=PATIENCE, options=Options(durability="process")) as d:
         work = begin()
-        while (told := signal.sigwait(signals)) != END:
-            if told == CHILD_DIED:
+        while (received := signal.sigwait(signals)) != END:
+            if received == CHILD_DIED:
                 with suppress(ChildProcessError):
                     while os.waitpid(-1, os.WNOHANG)[0]:
                         pass
             elif os.fork() == 0:
                 work = begin()
         for hung in work.stop(watchers=False):
-            work.journal.note("broken", traceback=hung)
+            work.note("broken", traceback=hung)
 
 
 # -- in the parent process --------------------------------------------------------------------------------------------
@@ -223,7 +188,6 @@ def program(path: str, journals: str) -> None:
 class Call:
     """A call in a journal, with its result."""
 
-    node: str
     pid: int
     kind: str
     what: dict[str, Any]
@@ -259,20 +223,22 @@ class Journals:
     calls: list[Call] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
 
-    def of(self, kind: str) -> Iterator[Call]:
-        return (call for call in self.calls if call.kind == kind)
+    def of(self, *kinds: str) -> list[Call]:
+        return [call for call in self.calls if call.kind in kinds]
 
-    def errors(self) -> dict[str, int]:
-        """Return how often each error was raised."""
-        found: defaultdict[str, int] = defaultdict(int)
-        for call in self.calls:
-            if call.error is not None:
-                found[call.error] += 1
-        return dict(found)
+    def acknowledged(self, kind: str) -> list[Call]:
+        return [call for call in self.of(kind) if call.ok]
+
+    def notes_of(self, *kinds: str) -> list[Note]:
+        return [note for note in self.notes if note.kind in kinds]
+
+    def durations(self, kind: str) -> list[float]:
+        """Return how long the acknowledged calls of this kind took, in seconds."""
+        return [call.ret - call.call for call in self.acknowledged(kind) if call.ret is not None]
 
     def broken(self) -> list[str]:
         """Return the tracebacks of loops that ended with an unexpected error."""
-        return [note.what["traceback"] for note in self.notes if note.kind == "broken"]
+        return [note.what["traceback"] for note in self.notes_of("broken")]
 
 
 def read(directory: Path) -> Journals:
@@ -287,11 +253,11 @@ def read(directory: Path) -> Journals:
             except ValueError:
                 continue
             if kind == "call":
-                open_calls[what["id"]] = Call(node, int(pid), what["of"], what["what"], at)
+                open_calls[what["id"]] = Call(int(pid), what["of"], what["what"], at)
             elif kind == "answer":
                 begun = open_calls.pop(what.pop("id"))
-                answer: dict[str, Any] = {"value": None, "error": None, **what}
-                found.calls.append(Call(node, int(pid), begun.kind, begun.what, begun.call, at, **answer))
+                answer: dict[str, Any] = {"ret": at, "error": None, **what}
+                found.calls.append(replace(begun, **answer))
             else:
                 found.notes.append(Note(node, int(pid), at, kind, what))
         found.calls += open_calls.values()

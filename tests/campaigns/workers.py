@@ -15,21 +15,17 @@ import random
 import signal
 import subprocess
 import sys
-import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from itertools import count
 from math import inf
 from pathlib import Path
-from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 from replidict import ReplicatedDict
-from tests.campaigns.account import Account
+from tests.campaigns.account import Account, distribution
+from tests.campaigns.loops import Loops
 from tests.clusters import credentials, wait_until
 from tests.processes import ROOT, own_addresses
 from tests.share_support import is_alive, is_free, kill_node, node_processes
@@ -42,20 +38,6 @@ GONE_WITHIN = 5.0
 
 UNKNOWN = ("Died", "OutcomeUnknown", "LockLost", "RuntimeError")
 """Errors after which a write, or some of the writes of a request, may have been applied."""
-
-
-class Told(Account):
-    """The answers that the clients got."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.totals: dict[str, list[int]] = {"n": [], "m": []}
-        self.unknown: Counter[str] = Counter()
-        self.errors: Counter[str] = Counter()
-        self.told: dict[int, int] = {}
-        self.lost_history: dict[int, int] = {}
-        self.served: dict[int, list[tuple[int, float, float]]] = {}
-        """For each host, the answered requests: the worker's pid, and when the request began and ended."""
 
 
 class HostOfWorkers:
@@ -74,16 +56,9 @@ class HostOfWorkers:
 
     def start(self, command: list[str], **options: object) -> None:
         """Start the server in its own process group."""
-        config = {**self.config, "options": options}
+        env = {**os.environ, "SHARED_DICT": json.dumps({**self.config, "options": options})}
         with self.log.open("wb") as log:
-            self._server = subprocess.Popen(
-                command,
-                cwd=ROOT,
-                stdout=log,
-                stderr=log,
-                env={**os.environ, "SHARED_DICT": json.dumps(config)},
-                process_group=0,
-            )
+            self._server = subprocess.Popen(command, cwd=ROOT, stdout=log, stderr=log, env=env, process_group=0)
 
     def ask(self, path: str, **arguments: object) -> dict[str, Any]:
         """Send a request and return the answer. Its `error` is "Refused" if the connection was refused, and "Died" if
@@ -101,12 +76,11 @@ class HostOfWorkers:
             return {"error": "Died"}
         finally:
             connection.close()
-        if response.status != 200 and self._interrupted:
-            return {"error": "Died"}
-        if response.status != 200:
-            return {"error": f"status {response.status}", "text": text.decode(errors="replace")[:300]}
-        said: dict[str, Any] = json.loads(text)
-        self.pids.add(said["pid"])
+        if response.status == 200:
+            said: dict[str, Any] = json.loads(text)
+            self.pids.add(said["pid"])
+        else:
+            said = {"error": f"status {response.status}", "text": text.decode(errors="replace")[:300]}
         return {"error": "Died"} if "error" in said and self._interrupted else said
 
     def kill_worker(self, rng: random.Random) -> int:
@@ -127,14 +101,8 @@ class HostOfWorkers:
         assert self._server is not None
         self._interrupted = how == signal.SIGINT
         (os.killpg if group else os.kill)(self._server.pid, how)
-        left = []
-        try:
-            if (status := self._server.wait(PATIENCE)) not in (0, -how):
-                left.append(f"host {self.number} ended with status {status}")
-        except subprocess.TimeoutExpired:
-            self._server.kill()
-            self._server.wait()
-            left.append(f"host {self.number} did not end within {PATIENCE:g} s")
+        status = self._wait()
+        left = [] if status in (0, -how) else [f"host {self.number} ended with status {status}"]
         left += [f"process {pid} of host {self.number} is left" for pid in self.pids if is_alive(pid)]
         try:
             wait_until(lambda: is_free(self.path), "nothing is left", GONE_WITHIN)
@@ -146,83 +114,68 @@ class HostOfWorkers:
         """Stop the server if it is still running."""
         if self._server is not None and self._server.poll() is None:
             self._server.terminate()
-            try:
-                self._server.wait(PATIENCE)
-            except subprocess.TimeoutExpired:
-                self._server.kill()
-                self._server.wait()
+            self._wait()
+
+    def _wait(self) -> int:
+        """Wait until the server has ended, and return its exit status. If that takes too long, kill it."""
+        assert self._server is not None
+        try:
+            return self._server.wait(PATIENCE)
+        except subprocess.TimeoutExpired:
+            self._server.kill()
+            return self._server.wait()
 
 
-class Clients:
+Served = tuple[int, float, float]
+"""A request that was answered: the worker's pid, and when the request began and ended."""
+
+
+class Clients(Loops):
     """The load: on each host, one client increments a counter under a lock, and the others add keys and increment a
     counter."""
 
-    def __init__(self, hosts: list[HostOfWorkers], account: Told, each: int, pause: float) -> None:
-        self._account, self._pause = account, pause
-        self._stopping = threading.Event()
-        self._threads = [
-            threading.Thread(target=self._ask, args=(host, number), daemon=True)
-            for host in hosts
-            for number in range(each)
-        ]
-        for thread in self._threads:
-            thread.start()
+    def __init__(self, hosts: list[HostOfWorkers], each: int, pause: float) -> None:
+        super().__init__()
+        self.account = Account()
+        self.served: dict[int, list[Served]] = {host.number: [] for host in hosts}
+        self._latest: dict[int, dict[str, Any]] = {}  # the last answer of each worker, by its pid
+        for host in hosts:
+            for client in range(each):
+                self.start(self._ask, host, client, pause)
 
-    def stop(self) -> None:
-        """Stop the clients, and wait until every request has been answered."""
-        self._stopping.set()
-        for thread in self._threads:
-            thread.join(2 * PATIENCE)
-            assert not thread.is_alive(), "every request ends"
-
-    def _ask(self, host: HostOfWorkers, client: int) -> None:
-        numbers = count(1)
-        while not self._stopping.wait(self._pause):
-            number = next(numbers)
-            key = f"a{host.number}.{client}-{number}"
-            kind = "/locked" if client == 0 else "/count" if number % 2 else "/add"
-            arguments = {"key": key, "value": number} if kind == "/add" else {"key": "m" if client == 0 else "n"}
-            begun = time.monotonic()
-            said = host.ask(kind, **arguments)
-            ended = time.monotonic()
-            with self._account.mutex:
-                if kind == "/add":
-                    self._note_added(key, number, said)
+    def _ask(self, host: HostOfWorkers, client: int, pause: float) -> None:
+        account = self.account
+        for number in self.rounds(pause):
+            begun, adds = time.monotonic(), client > 0 and number % 2 == 0
+            if adds:
+                said = host.ask("/add", key=(key := f"a{host.number}.{client}-{number}"), value=number)
+            else:
+                said = host.ask("/count" if client else "/locked", key=(key := "n" if client else "m"))
+            if "pid" in said:
+                self._latest[said["pid"]] = said
+                account.violations.extend(said["wrong"])
+            if "error" in said:
+                account.note_error(said["error"], said.get("text", ""), (*UNKNOWN, "NotCommitted", "Refused"))
+            else:
+                self.served[host.number].append((said["pid"], begun, time.monotonic()))
+            # There is no value if the request failed, or if the lock was taken.
+            if said.get("value") is not None or said.get("error") in UNKNOWN:
+                if adds:
+                    account.note_add(key, number, said.get("value"))
                 else:
-                    self._note_counted(str(arguments["key"]), said)
-                self._note_served(host, begun, ended, said)
+                    account.note_increment(key, said.get("value"))
 
-    def _note_added(self, key: str, number: int, said: dict[str, Any]) -> None:
-        account = self._account
-        if said.get("value") is True:
-            account.added[key] = number
-        elif "error" not in said:
-            account.violations.append(f"{key} was there the first time: it was added twice")
-        elif said["error"] in UNKNOWN:
-            account.maybe_added[key] = number
-
-    def _note_counted(self, key: str, said: dict[str, Any]) -> None:
-        if "error" not in said:
-            if said["value"] is not None:
-                self._account.totals[key].append(said["value"])
-        elif said["error"] in UNKNOWN:
-            self._account.unknown[key] += 1
-
-    def _note_served(self, host: HostOfWorkers, begun: float, ended: float, said: dict[str, Any]) -> None:
-        account = self._account
-        if "pid" in said:
-            account.told[said["pid"]], account.lost_history[said["pid"]] = said["told"], said["lost"]
-            account.violations += said["wrong"]
-        if "error" not in said:
-            account.served.setdefault(host.number, []).append((said["pid"], begun, ended))
-        else:
-            account.errors[said["error"]] += 1
-            if said["error"] not in (*UNKNOWN, "NotCommitted", "Refused"):
-                account.violations.append(f"{said['error']}: {said['text']}")
+    def check(self, content: dict[str, Any]) -> dict[str, Any]:
+        """Check the dict's final content against the answers, and return the figures."""
+        return {
+            **self.account.check(content, "n", "m"),
+            "an answer": distribution(ended - begun for each in self.served.values() for _, begun, ended in each),
+            "changes watched": sum(said["changes"] for said in self._latest.values()),
+            "watches begun anew": sum(said["lost"] for said in self._latest.values()),
+        }
 
 
-@dataclass(frozen=True)
-class Kill:
+class Kill(NamedTuple):
     """The kill of a process."""
 
     host: int
@@ -230,13 +183,12 @@ class Kill:
     at: float
 
 
-def served_again(account: Told, kill: Kill, kills: list[Kill], every: float) -> list[float]:
+def served_again(served: Sequence[Served], kill: Kill, kills: list[Kill], every: float) -> list[float]:
     """Return how long each surviving worker of the host took to answer a new request after `kill`.
 
     Only workers that answered within `every` seconds before the kill are counted. For a worker that never answered
     again, it is the time until it was killed itself, or infinity.
     """
-    served = account.served.get(kill.host, [])
     died = {each.pid: each.at for each in kills}
     before = {pid for pid, _, ended in served if kill.at - every <= ended < kill.at <= died.get(pid, inf)} - {kill.pid}
     first: dict[int, float] = {}
@@ -254,13 +206,12 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
         hosts = []
         for number, address in enumerate(addresses):
             peers = [each for each in addresses if each != address]
-            hosts.append(
-                HostOfWorkers(root, number, http_addresses[number], address=address, peers=peers, **credentials())
-            )
-            stack.callback(hosts[-1].close)
-            command = [sys.executable, "-m", "gunicorn", "--workers", str(workers), "--bind", http_addresses[number]]
+            host = HostOfWorkers(root, number, http_addresses[number], address=address, peers=peers, **credentials())
+            hosts.append(host)
+            stack.callback(host.close)
+            command = [sys.executable, "-m", "gunicorn", "--workers", str(workers), "--bind", host.address]
             # The log is short, so followers that lag behind need snapshots.
-            hosts[-1].start([*command, "tests.worker_application:app"], log_retain=500)
+            host.start([*command, "tests.worker_application:app"], log_retain=500)
         try:
             for host in hosts:
                 wait_until(lambda host=host: "value" in host.ask("/held"), f"host {host.number} serves", PATIENCE)  # type: ignore[misc]
@@ -272,44 +223,37 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
 
 
 def run(
-    root: Path,
-    *,
-    seconds: float,
-    workers: int = 4,
-    every: float = 5.0,
-    within: float = 3.0,
-    clients: int = 6,
-    pause: float = 0.05,
-    say: Callable[[str], None] = lambda line: None,
+    root: Path, *, seconds: float, workers: int, every: float, within: float, clients: int, pause: float
 ) -> dict[str, Any]:
-    account, kills, rng = Told(), list[Kill](), random.Random()
+    kills, rng = list[Kill](), random.Random()
     with hosts_of_workers(root, workers) as hosts:
-        load = Clients(hosts, account, clients, pause)
-        begun = time.monotonic()
-        time.sleep(every / 2)
-        while (now := time.monotonic()) - begun < seconds - every / 2:
-            host = hosts[len(kills) % len(hosts)]
-            of_node = rng.random() < 0.5
-            kills.append(
-                Kill(host.number, kill_node(host.path) if of_node else host.kill_worker(rng), time.monotonic())
-            )
-            say(f"{now - begun:6.1f} s  host {host.number}: killed {'the node process' if of_node else 'a worker'}")
-            time.sleep(max(begun + every / 2 + len(kills) * every / len(hosts) - time.monotonic(), 0.0))
-        time.sleep(every)
-        say(f"{time.monotonic() - begun:6.1f} s  the load ends")
-        load.stop()
-        say(f"{time.monotonic() - begun:6.1f} s  every request has its answer")
+        with Clients(hosts, clients, pause) as load:
+            account = load.account
+            time.sleep(every / 2)
+            while account.elapsed < seconds - every / 2:
+                host, of_node = hosts[len(kills) % len(hosts)], rng.random() < 0.5
+                pid = kill_node(host.path) if of_node else host.kill_worker(rng)
+                kills.append(Kill(host.number, pid, time.monotonic()))
+                account.say(f"host {host.number}: killed {'the node process' if of_node else 'a worker'}")
+                time.sleep(max(every / 2 + len(kills) * every / len(hosts) - account.elapsed, 0.0))
+            time.sleep(every)
+            account.say("the load ends")
+        account.say("every request has its answer")
         # The locks of killed workers are released when their ttl of two seconds ends.
         wait_until(lambda: hosts[0].ask("/held").get("value") == 0, "no lock is held and no lease is open", PATIENCE)
-        say(f"{time.monotonic() - begun:6.1f} s  nothing is held")
+        account.say("nothing is held")
         for host in hosts:
             account.violations += host.end()
-        say(f"{time.monotonic() - begun:6.1f} s  all have ended")
-        content = final(hosts, account)
-    return summary(account, kills, content, every, within)
+        account.say("all have ended")
+        figures = load.check(final(hosts, account))
+    again = [(took, kill) for kill in kills for took in served_again(load.served[kill.host], kill, kills, every)]
+    for took, kill in again:
+        if took > within:
+            account.violated(f"a worker of host {kill.host} was served {took:.2f} s after the kill of {kill.pid}")
+    return account.summary({"kills": len(kills), **figures, "served again": distribution(took for took, _ in again)})
 
 
-def final(hosts: list[HostOfWorkers], account: Told) -> dict[str, Any]:
+def final(hosts: list[HostOfWorkers], account: Account) -> dict[str, Any]:
     """Open the hosts' directories in this process after the workers have ended. Check that they are equal, and return
     their content."""
     with ExitStack() as stack:
@@ -322,32 +266,3 @@ def final(hosts: list[HostOfWorkers], account: Told) -> dict[str, Any]:
     if any(content != contents[0] for content in contents):
         account.violated("the hosts differ")
     return dict(contents[0])
-
-
-def summary(account: Told, kills: list[Kill], content: dict[str, Any], every: float, within: float) -> dict[str, Any]:
-    lost = account.lost(content)
-    counters = {}
-    for key, totals in account.totals.items():
-        counters[key] = account.adds_up(key, content.get(key, 0), len(totals), account.unknown[key])
-        if len(set(totals)) < len(totals):
-            account.violated(f"{key} had a value twice: {counters[key]}")
-    again = []
-    for kill in kills:
-        again += [(seconds, kill) for seconds in served_again(account, kill, kills, every)]
-    for seconds, kill in again:
-        if seconds > within:
-            account.violated(f"a worker of host {kill.host} was served {seconds:.2f} s after the kill of {kill.pid}")
-    times = sorted(seconds for seconds, _ in again)
-    return {
-        "kills": len(kills),
-        "requests_answered": sum(map(len, account.served.values())),
-        "added_and_kept": len(account.added) - len(lost),
-        "lost": len(lost),
-        "counters": counters,
-        "errors": dict(account.errors),
-        "told": sum(account.told.values()),
-        "watches_begun_anew": sum(account.lost_history.values()),
-        "served_again": {"median": round(median(times), 3), "p90": round(times[int(len(times) * 0.9)], 3),
-                         "most": round(times[-1], 3)} if times else {},
-        "violations": account.violations[:20],
-    }  # fmt: skip

@@ -7,128 +7,87 @@ is not linearizable; a node stops; not all nodes serve again within 10 s after a
 from __future__ import annotations
 
 import random
-import threading
-import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import ExitStack
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from tests.campaigns.account import Account
-from tests.campaigns.faults import Faults, Trouble, longest_gap
+from tests.campaigns.faults import USUAL, Faults, longest_gap
+from tests.campaigns.loops import Loops
 from tests.history import Operation
 from tests.linearizability import check
-from tests.processes import Answer, Died, Network, Process, Refused, equal_copies, processes, start_all
+from tests.processes import Answer, Network, Process, equal_copies, processes, start_all
 
 TIMEOUT = 5.0  # seconds for each operation
 BURST = 20  # number of concurrent adds per client
 REGISTERS = 4  # number of registers that are used at the same time
 EPOCH = 4.0  # seconds after which the clients move on to new registers
+COUNTERS = ("counter0", "counter1")
+EXPECTED = ("Died", "NotCommitted", "OutcomeUnknown", "ReadTimeout")
 
 
-class Told(Account):
-    """The answers that the clients got."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.counted: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0])  # acknowledged, unknown
-        self.history: list[Operation] = []
-        self.errors: defaultdict[str, int] = defaultdict(int)
-        self.served: list[tuple[float, float]] = []  # start and end of each acknowledged operation
-
-    def note(self, answer: Answer) -> None:
-        """Record the end of an operation of any kind."""
-        with self.mutex:
-            if answer.ok and answer.ret is not None:
-                self.served.append((answer.call, answer.ret))
-            elif answer.error is not None:
-                self.errors[answer.error] += 1
-                if answer.error not in ("Died", "NotCommitted", "OutcomeUnknown", "ReadTimeout"):
-                    self.violations.append(f"{answer.error}: {answer.message}")
-
-
-class Clients:
+class Clients(Loops):
     """The load: on each node, one client adds keys, one increments counters, and two use registers."""
 
-    def __init__(self, nodes: list[Process], account: Told, seed: int) -> None:
+    def __init__(self, nodes: list[Process], account: Account, seed: int) -> None:
+        super().__init__()
         self._account = account
-        self._stopping = threading.Event()
-        self._started = time.monotonic()
-        loops: list[tuple[Callable[[Process, str, random.Random], None], str]] = [
-            (self._add, "a"), (self._count, "c"), (self._registers, "r"), (self._registers, "s")
-        ]  # fmt: skip
-        self._threads = [
-            threading.Thread(
-                target=loop, args=(node, f"{letter}{number}", random.Random(f"{seed} {letter}{number}")), daemon=True
-            )
-            for number, node in enumerate(nodes)
-            for loop, letter in loops
-        ]
-        for thread in self._threads:
-            thread.start()
+        self.history: list[Operation] = []
+        self.returns: list[float] = []
+        """The end of each acknowledged operation."""
+        for number, node in enumerate(nodes):
+            self.start(self._add, node, f"a{number}")
+            self.start(self._count, node, random.Random(f"{seed} c{number}"))
+            for name in (f"r{number}", f"s{number}"):
+                self.start(self._registers, node, name, random.Random(f"{seed} {name}"))
 
-    def stop(self) -> None:
-        """Stop the clients, and wait until every operation has ended."""
-        self._stopping.set()
-        for thread in self._threads:
-            thread.join(60)
-            assert not thread.is_alive(), "every operation ends"
+    def _rounds_on(self, node: Process) -> Iterator[int]:
+        """Like `rounds`, but wait while the node is down."""
+        for number in self.rounds():
+            if node.alive:
+                yield number
+            else:
+                self.stopping.wait(0.01)
 
-    def _wait(self, node: Process) -> None:
-        while not node.alive and not self._stopping.is_set():
-            self._stopping.wait(0.01)
+    def _noted(self, answer: Answer) -> Answer:
+        """Record the end of an operation of any kind."""
+        if answer.error is not None:
+            self._account.note_error(answer.error, answer.message, EXPECTED)
+        elif answer.ret is not None:
+            self.returns.append(answer.ret)
+        return answer
 
-    def _add(self, node: Process, name: str, rng: random.Random) -> None:
-        account, number = self._account, 0
-        while not self._stopping.is_set():
-            burst: dict[str, Future[Answer]] = {}
-            for _ in range(BURST):
-                number += 1
-                burst[f"{name}-{number}"] = node.submit("add", f"{name}-{number}", number, timeout=TIMEOUT)
-            for key, future in burst.items():
-                answer = future.result(90)
-                account.note(answer)
-                value = int(key.partition("-")[2])
-                if answer.value is True:
-                    account.added[key] = value
-                elif answer.ok:
-                    account.violated(f"add({key!r}) returned False the first time: applied twice")
-                elif not answer.surely_not:
-                    account.maybe_added[key] = value
-            self._wait(node)
+    def _add(self, node: Process, name: str) -> None:
+        for number in self._rounds_on(node):
+            burst = {f"{name}-{value}": value for value in range(number * BURST, (number + 1) * BURST)}
+            futures = {key: node.submit("add", key, value, timeout=TIMEOUT) for key, value in burst.items()}
+            for key, future in futures.items():
+                if not (answer := self._noted(future.result(90))).surely_not:
+                    self._account.note_add(key, burst[key], answer.value)
 
-    def _count(self, node: Process, name: str, rng: random.Random) -> None:
+    def _count(self, node: Process, rng: random.Random) -> None:
         """Increment shared counters by compare-and-set. Each success counts as one increment."""
-        account = self._account
-        while not self._stopping.is_set():
-            key = f"counter{rng.randrange(2)}"
-            read = node.call("get", key, linearizable=True, timeout=TIMEOUT)
-            account.note(read)
+        for _ in self._rounds_on(node):
+            key = rng.choice(COUNTERS)
+            read = self._noted(node.call("get", key, linearizable=True, timeout=TIMEOUT))
             if read.ok and read.value is None:
-                account.note(node.call("add", key, 0, timeout=TIMEOUT))
+                self._noted(node.call("add", key, 0, timeout=TIMEOUT))
             elif read.ok:
-                answer = node.call("compare_and_set", key, read.value, read.value + 1, timeout=TIMEOUT)
-                account.note(answer)
-                with account.mutex:
-                    account.counted[key][0] += answer.value is True
-                    account.counted[key][1] += not answer.ok and not answer.surely_not
-            self._wait(node)
+                answer = self._noted(node.call("compare_and_set", key, read.value, read.value + 1, timeout=TIMEOUT))
+                if answer.value is not False and not answer.surely_not:
+                    self._account.note_increment(key, read.value + 1 if answer.ok else None)
 
     def _registers(self, node: Process, name: str, rng: random.Random) -> None:
-        account, number, seen = self._account, 0, 0
-        while not self._stopping.is_set():
-            epoch = int((time.monotonic() - self._started) / EPOCH)
-            key = f"register{epoch}-{rng.randrange(REGISTERS)}"
-            number += 1
+        seen = 0
+        for number in self._rounds_on(node):
+            key = f"register{int(self._account.elapsed / EPOCH)}-{rng.randrange(REGISTERS)}"
             value = int(f"{number}{ord(name[0]) % 10}{name[1:]}")
             kind = rng.choices(["get", "set", "compare_and_set", "pop"], [5, 3, 3, 1])[0]
             argument: Any = None
             if kind == "get":
                 answer = node.call("get", key, linearizable=True, timeout=TIMEOUT)
+                seen = seen if answer.value is None else answer.value
             elif kind == "set":
                 argument = value
                 answer = node.call("set", key, value, timeout=TIMEOUT)
@@ -137,93 +96,40 @@ class Clients:
                 answer = node.call("compare_and_set", key, seen, value, timeout=TIMEOUT)
             else:
                 answer = node.call("pop", key, None)
-            account.note(answer)
-            if kind == "get" and answer.value is not None:
-                seen = answer.value
-            if not answer.surely_not and (answer.ok or kind != "get"):
-                operation = Operation(name, answer.call, answer.ret, kind, key, argument, answer.value)
-                with account.mutex:
-                    account.history.append(operation)
-            self._wait(node)
+            if not self._noted(answer).surely_not and (answer.ok or kind != "get"):
+                self.history.append(Operation(name, answer.call, answer.ret, kind, key, argument, answer.value))
 
 
-def run(
-    root: Path,
-    *,
-    seconds: float,
-    seed: int,
-    nodes: int = 3,
-    say: Callable[[str], None] = lambda line: None,
-    plan: Sequence[str] = (),
-) -> dict[str, Any]:
-    """Run the campaign and return its summary. `plan` lists the faults to inject; if it is empty, random ones are
-    injected for `seconds`."""
-    account, rng = Told(), random.Random(seed)
-    outages: defaultdict[str, list[float]] = defaultdict(list)
-    with ExitStack() as stack:
-        network = stack.enter_context(Network(nodes))
-        # The log is short, so nodes that were away also need snapshots.
-        members = stack.enter_context(processes(root, nodes, network=network, options={"log_retain": 500}))
-        clients = Clients(members, account, seed)
-        faults = Faults(members, network, rng, (0.3, 1.0, 2.5) if plan else (0.3, 1.0, 2.0, 4.0, 5.5))
-        installed: dict[int, int] = {}  # number of installed snapshots by pid
-        trouble = Trouble(members, faults, account, say)
-        for kind, began in trouble.plan(seconds, plan, rng):
-            installed.update({node.pid: node.status().get("installed", 0) for node in members})
-            with account.mutex:
-                returns = sorted(ret for _, ret in account.served if ret >= began)
-            outages[kind].append(longest_gap(began, returns))
-        clients.stop()
-        content: dict[str, Any] = {}
-        try:
+def run(root: Path, *, seconds: float, seed: int, nodes: int = 3, plan: Sequence[str] = ()) -> dict[str, Any]:
+    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    outages: defaultdict[str, float] = defaultdict(float)  # by kind of fault: the longest time without any answer
+    installed: dict[int, int] = {}  # number of installed snapshots by pid
+    content: dict[str, Any] = {}
+    # The log is short, so nodes that were away also need snapshots.
+    with Network(nodes) as network, processes(root, nodes, network=network, options={"log_retain": 500}) as members:
+        account = Account()
+        faults = Faults(account, members, network, seed, (0.3, 1.0, 2.5) if plan else (0.3, 1.0, 2.0, 4.0, 5.5))
+        with Clients(members, account, seed) as clients:
+            for kind, began in faults.each(seconds, plan, USUAL):
+                installed.update({node.pid: node.status().get("installed", 0) for node in members})
+                returns = sorted(ret for ret in clients.returns.copy() if ret >= began)
+                outages[kind] = max(outages[kind], round(longest_gap(began, returns), 2))
+        with account.failures_are_violations():
             start_all(members)
             content = equal_copies(members)
-            equal = True
-        except (AssertionError, Died, Refused) as error:
-            account.violated(f"{type(error).__name__}: {error}")
-            equal = False
         installed.update({node.pid: node.status().get("installed", 0) for node in members})
-    found = summary(account, content, equal, trouble.recoveries, outages)
-    return {
-        "seed": seed,
-        "seconds": seconds,
-        **found,
-        "snapshots_installed": sum(installed.values()),
-    }
-
-
-def summary(
-    account: Told,
-    content: dict[str, Any],
-    equal: bool,
-    recoveries: dict[str, list[float]],
-    outages: dict[str, list[float]],
-) -> dict[str, Any]:
-    lost = account.lost(content)
-    counters = {}
-    for key, (surely, perhaps) in sorted(account.counted.items()):
-        counters[key] = account.adds_up(key, content.get(key, 0), surely, perhaps)
-    verdict = check(account.history, seconds=120)
+    verdict = check(clients.history, seconds=120)
     if verdict.outcome == "not linearizable":
         account.violated(str(verdict))
-    returns = sorted(ret for _, ret in account.served)
-    return {
-        "operations_acknowledged": len(account.served),
-        "writes_acknowledged_and_kept": len(account.added) - len(lost),
-        "lost": len(lost),
-        "errors": dict(account.errors),
-        "counters": counters,
-        "history": {"operations": len(account.history), "verdict": verdict.outcome},
-        "nodes_equal": equal,
-        "longest_time_without_any_answer": round(max(b - a for a, b in pairwise(returns)), 2),
-        "faults": {
-            kind: {
-                "count": len(times),
-                "all_served_again_median": round(median(times), 2),
-                "all_served_again_max": round(max(times), 2),
-                "longest_without_any_answer": round(max(outages[kind]), 2),
-            }
-            for kind, times in sorted(recoveries.items())
-        },
-        "violations": account.violations[:20],
+    outages["at any time"] = round(longest_gap(min(clients.returns), sorted(clients.returns)), 2)
+    figures = {
+        "seed": seed,
+        "seconds": seconds,
+        "operations acknowledged": len(clients.returns),
+        **account.check(content, *COUNTERS),
+        "history": {"operations": len(clients.history), "verdict": verdict.outcome},
+        "faults": faults.summary(),
+        "longest without any answer": dict(outages),
+        "snapshots installed": sum(installed.values()),
     }
+    return account.summary(figures)
