@@ -21,9 +21,8 @@ READS = frozenset({"get", "len", "snapshot"})
 SPANNING = frozenset({"transact", "update", "clear", "snapshot", "popitem", "len"})  # these have no key
 UNCHECKED = frozenset({"set", "update", "clear"})  # their results are ignored: None, or a revision
 POPS = frozenset({"pop", "popitem"})
-TESTS = (
-    frozenset({"transact", "delete", "add", "compare_and_set"}) | POPS
-)  # a false result, or None, means that nothing changed
+# For these, a false result or None means that nothing changed.
+TESTS = frozenset({"transact", "delete", "add", "compare_and_set"}) | POPS
 
 State = tuple[tuple[Any, Any], ...]  # the items of the dict, in its order
 

@@ -43,10 +43,8 @@ class Verdict:
 
     outcome: Literal["linearizable", "not linearizable", "undecided"]
     explanation: str = ""
-    order: tuple[
-        Operation, ...
-    ] = ()  # if linearizable, an order that proves it (key by key if keys were checked one by one)
-    configurations: int = 0  # how many the search looked at
+    order: tuple[Operation, ...] = ()
+    """If linearizable, an order that proves it (key by key if keys were checked one by one)."""
 
     @property
     def ok(self) -> bool:
@@ -73,18 +71,18 @@ def check(history: Iterable[Operation], *, initial: Mapping[Any, Any] | None = N
     operations, start, end = list(history), tuple((initial or {}).items()), time.monotonic() + seconds
     whole = any(op.kind in SPANNING for op in operations)
     parts = [operations] if whole else sorted(partition_by_key(operations).values(), key=len)
-    order, configurations, late = list[Operation](), 0, ""
+    order, late = list[Operation](), ""
     for number, part in enumerate(parts):
         held = start if whole else tuple(item for item in start if item[0] == part[0].key)
         now = time.monotonic()
         search = _Search(part, held, now + (end - now) / (len(parts) - number))
         ok = search.run()
-        order, configurations = order + search.best, configurations + search.configurations
+        order += search.best
         if ok is False:
-            return Verdict("not linearizable", _explain(held, search, min(seconds, 10.0)), (), configurations)
+            return Verdict("not linearizable", _explain(held, search, min(seconds, 10.0)))
         if ok is None:
             late = late or f"undecided after {seconds} s: {len(part)} operations, the first is {part[0]}"
-    return Verdict("undecided", late) if late else Verdict("linearizable", "", tuple(order), configurations)
+    return Verdict("undecided", late) if late else Verdict("linearizable", "", tuple(order))
 
 
 def _explain(initial: State, search: _Search, seconds: float) -> str:
@@ -154,9 +152,8 @@ class _Search:
         self.shapes = list(shapes)
         self.reads = [op.only_reads() for op in shapes]
         self.writes, self.saw = [op.writes() for op in shapes], [op.saw() for op in shapes]
-        self.writers = Counter(
-            item for shape in self.shape for item in self.writes[shape]
-        )  # only counts operations that are not placed yet
+        # These two count only the operations that are not placed yet.
+        self.writers = Counter(item for shape in self.shape for item in self.writes[shape])
         self.seers = Counter(item for shape in self.shape for item in self.saw[shape])
         self.unknown: defaultdict[int, list[int]] = defaultdict(list)
         for number in range(count, len(ops)):

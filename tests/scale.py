@@ -9,14 +9,13 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import median
 from unittest import mock
@@ -40,15 +39,11 @@ VALUE = b"x" * 100
 class Far(World):
     """A simulated cluster of voters and readers. Messages take `round_trip` seconds there and back."""
 
-    def __init__(
-        self, voters: int, directory: Path, options: Options, *, readers: int = 0, round_trip: float = 0.0005,
-        sync: float = 0.001, seed: int = 1,
-    ) -> None:  # fmt: skip
+    def __init__(self, voters: int, directory: Path, options: Options, readers: int, round_trip: float) -> None:
         self.voters = [f"v{number}:7000" for number in range(voters)]
         self.readers = [f"zr{number}:7000" for number in range(readers)]
-        super().__init__(seed, [*self.voters, *self.readers], options, directory, shows_messages=False)
+        super().__init__(1, [*self.voters, *self.readers], options, directory, shows_messages=False)
         self.network.delay = (round_trip / 2, round_trip / 2 * 1.1)
-        self.fsync_time = sync
 
     @override
     def founding(self, addresses: list[str]) -> Beginning:
@@ -78,56 +73,44 @@ class Far(World):
 
 
 @contextmanager
-def far(voters: int, options: Options | None = None, **more: float) -> Iterator[Far]:
+def far(voters: int, options: Options | None = None, *, readers: int = 0, round_trip: float = 0.0005) -> Iterator[Far]:
     """Create a simulated cluster, without starting it."""
-    base = Path("/dev/shm")
-    directory = Path(tempfile.mkdtemp(prefix="replidict-scale-", dir=base if base.is_dir() else None))
-    try:
-        with mock.patch.object(network, "MOST_MESSAGES", 1 << 40):
-            world = Far(voters, directory, options or Options(), **more)  # type: ignore[arg-type]
-            try:
-                yield world
-            finally:
-                world.destroy()
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
+    base = "/dev/shm" if os.path.isdir("/dev/shm") else None
+    with (
+        tempfile.TemporaryDirectory(prefix="replidict-scale-", dir=base) as directory,
+        mock.patch.object(network, "MOST_MESSAGES", 1 << 40),
+    ):
+        world = Far(voters, Path(directory), options or Options(), readers, round_trip)
+        try:
+            yield world
+        finally:
+            world.destroy()
 
 
-@dataclass
-class Caller:
-    """A client of one node, which makes the next call as soon as it is answered."""
-
-    machine: Machine
-    reads: bool = False
-    took: list[float] = field(default_factory=list)
-    stopped: bool = False
-    _began: float = 0.0
-
-    def call(self) -> None:
-        """Make a call, and the next one when it is answered."""
-        node = self.machine.node
-        if self.stopped or node is None:
-            return
-        self._began = self.machine.cluster.loop.now
-        if self.reads:
-            node.reads.submit(Read(self._answered))
-        else:
-            operation = cmd.Put(encode_key(f"key {len(self.took)}"), encode(VALUE))
-            node.proposals.submit(Write(operation, 200, self._answered))
-
-    def _answered(self) -> None:
-        self.took.append(self.machine.time - self._began)
-        self.machine.cluster.loop.after(0.001, self.call)
+def put(key: str, done: Callable[[], None]) -> Write:
+    return Write(cmd.Put(encode_key(key), encode(VALUE)), 200, done)
 
 
 def times(world: Far, machine: Machine, seconds: float, *, reads: bool = False) -> list[float]:
     """Have a client make one call after the other on this machine. Returns how long each took."""
-    caller = Caller(machine, reads)
-    caller.call()
-    world.pass_time(seconds)
-    caller.stopped = True
-    world.pass_time(2)
-    return caller.took[3:]  # the first one opens the session
+    took: list[float] = []
+    end = world.loop.now + seconds
+
+    def call() -> None:
+        if world.loop.now > end or machine.node is None:
+            return
+        if reads:
+            machine.node.reads.submit(Read(partial(answered, world.loop.now)))
+        else:
+            machine.node.proposals.submit(put(f"key {len(took)}", partial(answered, world.loop.now)))
+
+    def answered(began: float) -> None:
+        took.append(machine.time - began)
+        world.loop.after(0.001, call)
+
+    call()
+    world.pass_time(seconds + 2)
+    return took[3:]  # the first one opens the session
 
 
 def outage(world: Far, *, silently: bool) -> float:
@@ -138,14 +121,13 @@ def outage(world: Far, *, silently: bool) -> float:
     other = next(machine for machine in world.machines.values() if machine is not leader)
     leader.crash(silently=silently)
     assert other.node is not None
-    told: list[float] = []
+    took: list[float] = []
     began = world.loop.now
-    write = Write(cmd.Put(encode_key("after"), encode(VALUE)), 200, lambda: told.append(other.time - began))
-    other.node.proposals.submit(write)
-    world.pass_time(60, lambda: bool(told))
+    other.node.proposals.submit(put("after", lambda: took.append(other.time - began)))
+    world.pass_time(60, lambda: bool(took))
     leader.start()
     world.pass_time(10 + 3 * world.network.rng.random())
-    return told[0] if told else float("inf")
+    return took[0] if took else float("inf")
 
 
 def milliseconds(seconds: float) -> str:
@@ -239,12 +221,12 @@ def watches(number: int, writes: int = 2_000) -> list[object]:
             watch.close()
         open_ = [d.watch() for _ in range(number)]
         began = time.process_time()
-        d["told to all"] = VALUE
+        d["seen by all"] = VALUE
         assert all(watch.next(timeout=10) is not None for watch in open_)
-        told = (time.process_time() - began) / number
+        of_all = (time.process_time() - began) / number
         for watch in open_:
             watch.close()
-    return [f"{number:,}", _micro(alone), _micro(of_one_key), _micro(told), f"{each / 1024:.1f} KiB"]
+    return [f"{number:,}", _micro(alone), _micro(of_one_key), _micro(of_all), f"{each / 1024:.1f} KiB"]
 
 
 def _write_time(d: ReplicatedDict[str, bytes], writes: int) -> float:

@@ -45,8 +45,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
 @pytest.fixture
 def nodes(shared: list[Dict]) -> list[Dict]:
     shared[0].clear()
-    for node in shared:
-        node.barrier()
+    in_step(shared)
     return shared
 
 
@@ -190,7 +189,7 @@ NOT_ON_WINDOWS = pytest.mark.skipif(sys.platform == "win32", reason="processes c
 
 
 @pytest.mark.parametrize("share", [False, pytest.param(True, marks=NOT_ON_WINDOWS)])
-def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: ExitStack, share: bool) -> None:
+def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:
     """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
     read. Plain reads time out until there is a leader, and then include the write."""
     from tests.http_support import assert_problem, client_of  # `tests.release` runs other tests of this file without it
@@ -234,7 +233,7 @@ def test_a_copy_that_may_be_older_than_what_was_shown(tmp_path: Path, stack: Exi
     assert (back["a"], asyncio.run(back.aio.get("a")), back.transact(lambda t: t["a"])) == ("new", "new", "new")
 
 
-def test_a_member_that_was_killed_knows_what_it_had_shown(tmp_path: Path) -> None:
+def test_a_killed_member_can_read_its_commits_alone(tmp_path: Path) -> None:
     """Shortly after a write, a node has recorded that it is committed, so it can read it alone after a crash."""
     with cluster(tmp_path) as nodes:
         nodes[0]["a"] = "new"

@@ -60,11 +60,8 @@ def replays(order: tuple[Operation, ...]) -> bool:
             return False
         latest = max(latest, operation.call)
         result = perform(content, operation.kind, operation.key, operation.argument)
-        if (
-            operation.ret is not None
-            and operation.kind not in {"set", "update", "clear"}
-            and result != operation.result
-        ):
+        checked = operation.ret is not None and operation.kind not in {"set", "update", "clear"}
+        if checked and result != operation.result:
             return False
     return True
 

@@ -10,6 +10,10 @@ import pytest
 
 from replidict import ReplicatedDict
 
+pytestmark = pytest.mark.skipif(
+    not Path("/proc/self/statm").exists(), reason="needs /proc to measure the memory in use"
+)
+
 FILL = """
 import logging, resource, sys
 import replidict
@@ -30,7 +34,6 @@ d.close()
 """
 
 
-@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc to see how much memory there is")
 @pytest.mark.parametrize("room", [24_000_000, 31_000_000, 38_000_000, 45_000_000])
 def test_no_memory_left(tmp_path: Path, room: int) -> None:
     """If a process runs out of memory, calls fail or its node stops, but everything that was acknowledged is intact
@@ -59,8 +62,7 @@ for value in (data, [data], {"a": data}, (data,)):
 """
 
 
-@pytest.mark.skipif(not Path("/proc/self/statm").exists(), reason="needs /proc to see how much memory there is")
-def test_a_value_that_memory_has_no_room_for() -> None:
+def test_a_value_too_large_for_memory() -> None:
     """Encoding a value that doesn't fit into memory raises `MemoryError`, and the process goes on."""
     done = subprocess.run([sys.executable, "-c", ENCODE], capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, "no memory\n" * 4), done.stderr

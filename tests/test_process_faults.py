@@ -15,7 +15,7 @@ from tests.storage_support import small_disk
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
 @pytest.mark.parametrize("count", [1, 3], ids=["one node", "three nodes"])
-def test_a_full_disk_locks_nobody_out(tmp_path: Path, count: int) -> None:
+def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) -> None:
     """Values are refused while there is still enough room to open the nodes, read and delete. Deleting makes room for
     new values, again and again, and nothing that was acknowledged is lost (promises 1 and 8)."""
     addresses = free_addresses(count)

@@ -6,7 +6,6 @@ from statistics import median
 
 import pytest
 
-from replidict.options import Options
 from tests.scale import ROWS, far, outage, readers, times
 from tests.serving import ROOT
 
@@ -24,16 +23,12 @@ def test_a_write_takes_one_round_trip_or_two() -> None:
 
 def test_readers_keep_up() -> None:
     """Members without a vote receive every entry, and writes don't wait for them."""
-    with far(3, Options()) as world:
+    with far(3) as world:
         alone = median(times(world, world.settle(), 1))
-    with far(3, Options(), readers=4) as world:
-        leader = world.settle()
-        assert median(times(world, leader, 1)) < 1.5 * alone
-        assert leader.node is not None
-        index = leader.node.engine.state.last_applied
-        world.pass_time(1)
-        assert all(m.node is not None and m.node.engine.state.last_applied >= index for m in world.machines.values())
-    assert readers(2, 0.5)[-1] == 0
+    with far(3, readers=4) as world:
+        assert median(times(world, world.settle(), 1)) < 1.5 * alone
+    *_, behind = readers(4, 1)
+    assert behind == 0
 
 
 def test_every_table_is_on_the_page() -> None:

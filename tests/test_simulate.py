@@ -32,6 +32,10 @@ def first_failure(run: Callable[[int], object]) -> SimulationFailed:
     raise AssertionError("nothing was found")
 
 
+async def fails(error: Exception) -> None:
+    raise error
+
+
 def test_a_lost_update_is_found_and_replayed() -> None:
     """A read followed by a write loses an update. The same seed loses it again, with the same trace."""
     failure = first_failure(lambda seed: count(seed, read_and_write))
@@ -44,7 +48,7 @@ def test_a_lost_update_is_found_and_replayed() -> None:
 
 
 @pytest.mark.parametrize("name", RIGHT)
-def test_what_is_right_passes(name: str) -> None:
+def test_correct_programs_pass(name: str) -> None:
     """A single command, a transaction and a comparison of revisions lose no update, and a lock of the dict has one
     holder."""
     for seed in A_FEW:
@@ -193,7 +197,7 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
     assert len(refused) == len(writes) > 25
 
 
-def test_whatever_goes_wrong_is_told() -> None:
+def test_errors_of_program_and_check_fail_the_run() -> None:
     """The run fails if the program or `check` raises an error that is not the dict's, or if the program loops without
     letting time pass. After an error of the dict, the program begins again."""
     times: list[str] = []
@@ -225,12 +229,9 @@ def test_whatever_goes_wrong_is_told() -> None:
         simulate(refused, seconds=5, faults=(), check=lambda dicts: len(dicts) == 0)
 
 
-def test_errors_out_of_a_task_group_are_as_those_of_the_program() -> None:
+def test_errors_of_a_task_group_count_as_the_programs() -> None:
     """If tasks end with errors of the dict, the program begins again. A failed assertion in a task fails the run."""
     times: list[int] = []
-
-    async def fails(error: Exception) -> None:
-        raise error
 
     async def program(d: Any, node: int, random: random.Random) -> None:
         times.append(node)
@@ -247,9 +248,6 @@ def test_errors_out_of_a_task_group_are_as_those_of_the_program() -> None:
 def test_errors_in_the_background_fail_the_run(callback: bool) -> None:
     """A failed assertion fails the run, even in a callback, or in a task that nobody waits for. An error of the dict in
     such a task does not."""
-
-    async def fails(error: Exception) -> None:
-        raise error
 
     def fail() -> None:
         raise AssertionError("no good")
@@ -274,15 +272,15 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
     program is cancelled or begins again. An assertion whose error the program handles does not."""
     failures: list[str] = []
 
-    async def fails() -> None:
+    async def fails_later() -> None:
         await asyncio.sleep(1)
         failures.append("no good")
         raise AssertionError("no good")
 
     async def program(d: Any, node: int, random: random.Random) -> None:
         with pytest.raises(AssertionError):
-            await asyncio.wait_for(asyncio.create_task(fails()), 5)
-        task = asyncio.create_task(fails())
+            await asyncio.wait_for(asyncio.create_task(fails_later()), 5)
+        task = asyncio.create_task(fails_later())
         await asyncio.sleep(2)
         if restarts:
             raise NotCommitted("on purpose")
@@ -294,7 +292,7 @@ def test_an_assertion_fails_the_run_although_its_task_is_kept(restarts: bool) ->
     assert len(failures) == 2
 
 
-def test_a_cut_cluster_gives_the_errors_of_a_cut_cluster() -> None:
+def test_calls_fail_in_time_during_a_partition() -> None:
     """While the network is partitioned, calls raise `NotCommitted` and `OutcomeUnknown` within their timeouts, in
     simulated time."""
     met: set[type] = set()
@@ -318,7 +316,7 @@ def test_a_cut_cluster_gives_the_errors_of_a_cut_cluster() -> None:
     "wrong",
     [{"workload": print}, {"nodes": 0}, {"nodes": True}, {"seconds": 0}, {"faults": ["fire"]}, {"faults": "crash"}],
 )
-def test_what_is_no_simulation(wrong: dict[str, Any]) -> None:
+def test_wrong_arguments_are_refused(wrong: dict[str, Any]) -> None:
     """A wrong argument raises a `ValueError` that names it."""
     with pytest.raises(ValueError, match=f"{next(iter(wrong))}="):
         simulate(**{"workload": Counting(in_one_command), **wrong})

@@ -58,7 +58,7 @@ def test_percentiles_are_right_to_five_percent(times: list[float]) -> None:
         assert found == pytest.approx(exact, rel=0.05)
 
 
-def test_what_was_before_the_node_is_not_known() -> None:
+def test_intervals_before_the_start_are_not_covered() -> None:
     """The statistics say how many intervals they cover: only those since the node was started."""
     clock = Clock()
     statistics = Statistics(clock)
