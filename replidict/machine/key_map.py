@@ -475,12 +475,10 @@ class KeyMap:
 
     def copy(self) -> Mapping[Hashable, Item]:
         """Return all items as of one moment, in insertion order."""
-        copied: Mapping[Hashable, Item] | None = None
-        while copied is None:
-            copied = self._large_moment()
-            if copied is None:
-                copied = self._copy()
-        return copied
+        while (moment := self._large_moment()) is None:
+            if (copied := self._copy()) is not None:
+                return copied
+        return moment
 
     def pairs(self) -> ItemsView[Hashable, Item]:
         """Return all items in order. Only the thread that changes the map may call this, and only between changes.
@@ -659,23 +657,30 @@ class KeyMap:
 
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
-        for item in self._pop_all(dict.fromkeys(keys)):
-            self.note_removal(item, kind)
+        removed = self._pop_all(dict.fromkeys(keys))
+        revision = self.revision
+        changes = [
+            KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
+        ]
+        self._changes.rows += changes
+        self._told += changes
 
     def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
+        """Remove keys as one change, and return their items. The caller must record the change."""
         self.revision += 1
         if len(pending) >= MOST_TOLD:
-            self.key_index = None  # building it again is quicker than telling it about each key
+            self.key_index = None  # building it again is quicker than updating it for each key
         at_rest = self._cover(pending)
         removed = [*map(self.items.pop, pending)]
         self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
         self.readable = at_rest
+        self.coordination.forget_keys(item.position for item in removed)
         return removed
 
-    def note_removal(self, item: Item, kind: Literal["delete", "expire"] = "delete") -> None:
+    def note_removal(self, item: Item) -> None:
         """Record that the current revision removes the key of this item. This does not change the map."""
         self.coordination.forget_keys((item.position,))
-        change = KeyChange(item.position, item.key, None, self.revision, item.value, kind, item.revision)
+        change = KeyChange(item.position, item.key, None, self.revision, item.value, "delete", item.revision)
         self._changes.rows.append(change)
         self._told.append(change)
 
@@ -690,7 +695,6 @@ class KeyMap:
                 found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
             removed = self._pop_all(_Under(prefix, found))
-            self.coordination.forget_keys(item.position for item in removed)
             self._changes.deleted += removed
             self._tell_removal(removed)
         return len(found)
