@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, Inexact, localcontext
 from enum import Enum
+from functools import cache
 from itertools import chain
 from traceback import format_exception_only
 from typing import Any, Final, Protocol
@@ -26,7 +27,7 @@ from replidict.machine.decoding import MALFORMED, MAX_DEPTH, SAFETY, ValueBuilde
 # Encodes large values as MessagePack.
 #
 # If memory runs out while msgspec enlarges its own buffer, the process crashes with a segmentation fault. So
-# whatever may be large is encoded into a `bytearray`, which raises `MemoryError` instead.
+# anything that may be large is encoded into a `bytearray`, which raises `MemoryError` instead.
 
 
 LARGE = 64 * 1024
@@ -253,15 +254,12 @@ class _Refused(Exception):
         return "can't keep " + (f"the part at {path}: " if path else "this: ") + self.reason
 
 
-class _PartlyEncoded:
+class _PartlyEncoded(msgspec.Struct):
     """A container whose parts are being encoded. The parts of a dict are alternating keys and values."""
 
-    __slots__ = ("kind", "parts", "wired")
-
-    def __init__(self, kind: type, parts: tuple[Any, ...]) -> None:
-        self.kind = kind
-        self.parts = parts
-        self.wired: list[Any] = []
+    kind: type
+    parts: tuple[Any, ...]
+    wired: list[Any] = []
 
     def step(self) -> str:
         """Return the path of the next part, for error messages."""
@@ -549,23 +547,15 @@ def digits(number: int) -> str:
         return str(number)
     exact = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[Inexact])
     with localcontext(exact):
-        text = str(_decimal(abs(number), number.bit_length(), {}))
+        text = str(_decimal(abs(number), number.bit_length(), cache(Decimal(2).__pow__)))
     return text if number > 0 else f"-{text}"
 
 
-def _decimal(number: int, bits: int, powers: dict[int, Decimal]) -> Decimal:
-    """Convert an int of up to `bits` bits to Decimal, by splitting it into halves. `powers` caches powers of two."""
+def _decimal(number: int, bits: int, power: Callable[[int], Decimal]) -> Decimal:
+    """Convert an int of up to `bits` bits to Decimal, by splitting it into halves. `power(n)` is 2**n."""
     if bits <= LEAF_BITS:
         return Decimal(number)
     low = bits // 2
     high = number >> low
     rest = number - (high << low)
-    return _decimal(high, bits - low, powers) * _power(low, powers) + _decimal(rest, low, powers)
-
-
-def _power(bits: int, powers: dict[int, Decimal]) -> Decimal:
-    if bits not in powers:
-        half = bits // 2
-        whole = Decimal(1 << bits) if bits <= LEAF_BITS else _power(half, powers) * _power(bits - half, powers)
-        powers[bits] = whole
-    return powers[bits]
+    return _decimal(high, bits - low, power) * power(low) + _decimal(rest, low, power)

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
+from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 # -- deep decoding ----------------------------------------------------------------------------------------------------
@@ -47,12 +48,13 @@ class Maker(Protocol):
         """Return the result for a map. `parts` has alternating keys and values."""
 
 
-class _PartlyDecoded:
-    __slots__ = ("code", "count", "end", "parts")
+class _PartlyDecoded(Struct):
+    """A container whose `count` parts are being decoded. If it is an extension, it must end at the offset `end`."""
 
-    def __init__(self, code: int, count: int, end: int | None) -> None:
-        self.code, self.count, self.end = code, count, end
-        self.parts: list[Any] = []
+    code: int
+    count: int
+    end: int | None = None
+    parts: list[Any] = []
 
 
 _ARRAY, _MAP, _WHOLE = -1001, -1002, -1003  # no extension has these codes
@@ -74,7 +76,7 @@ def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
     Errors that `make` raises are passed on.
     """
     data = bytes(data)
-    at, stack = 0, [_PartlyDecoded(_WHOLE, 1, None)]
+    at, stack = 0, [_PartlyDecoded(_WHOLE, 1)]
     while True:
         top = stack[-1]
         if most is not None and len(stack) > most + 1:
@@ -118,7 +120,7 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
         end = at + 1
     elif head < 0xA0:
         code, count = (_MAP, 2 * (head & 15)) if head < 0x90 else (_ARRAY, head & 15)
-        stack.append(_PartlyDecoded(code, count, None))
+        stack.append(_PartlyDecoded(code, count))
         return at + 1, None
     elif head < 0xC0:
         end = at + 1 + (head & 31)
@@ -130,7 +132,7 @@ def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tup
     elif head in _COUNTED:
         code, width = _COUNTED[head]
         count = _number(data, at + 1, width)
-        stack.append(_PartlyDecoded(code, 2 * count if code == _MAP else count, None))
+        stack.append(_PartlyDecoded(code, 2 * count if code == _MAP else count))
         return at + 1 + width, None
     else:
         return _extension(data, at, head, make, stack)

@@ -18,10 +18,11 @@ from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 
+from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
 
 from replidict.errors import EncodingError
-from replidict.machine.codec import decode_key, encode_key, why_no_key
+from replidict.machine.codec import decode_key, encode_key, encode_large, why_no_key
 from replidict.machine.decoding import (
     MALFORMED,
     MAX_DEPTH,
@@ -81,9 +82,8 @@ def place(key: bytes) -> Hashable:
     except (_Nested, RecursionError, *MALFORMED):
         return (_comparable(key, True),)
     kind = type(found)
-    if kind is str or kind is tuple:  # `_flat` returns a tuple only if it is the place
-        return found  # type: ignore[no-any-return]
-    if kind in _ITSELF and why_no_key(found, kind) is None:
+    # `_flat` returns a tuple only if it is the place.
+    if kind is str or kind is tuple or (kind in _ITSELF and why_no_key(found, kind) is None):
         return found  # type: ignore[no-any-return]
     return (_comparable(key, True),)
 
@@ -207,9 +207,7 @@ def _comparable(data: bytes, key: bool) -> bytes:
     try:
         return fold(data, _Comparables(key), MAX_DEPTH if key else None)  # type: ignore[no-any-return]
     except NotEncoded as error:
-        if key:
-            raise Malformed("these bytes are not a key") from error
-        raise Malformed("these bytes are not a value") from error
+        raise Malformed("these bytes are not a key" if key else "these bytes are not a value") from error
 
 
 class _Comparables:
@@ -242,7 +240,7 @@ class _Comparables:
 
     def container(self, code: int, parts: list[Any], /) -> bytes:
         if code == 3:
-            return _array(len(parts)) + b"".join(parts)
+            return _array(parts)
         if self._key and code != 5:
             raise NotEncoded("not hashable")
         if code == 6:
@@ -251,24 +249,23 @@ class _Comparables:
             return self.mapping(parts)
         if len(set(parts)) != len(parts):
             raise NotEncoded("a set holds an element twice")
-        return b"\xc1s" + _array(len(parts)) + b"".join(sorted(parts))
+        return b"\xc1s" + _array(sorted(parts))
 
     def array(self, parts: list[Any], /) -> bytes:
         if self._key:
             raise NotEncoded("not hashable")
-        return b"\xc1l" + _array(len(parts)) + b"".join(parts)
+        return b"\xc1l" + _array(parts)
 
     def mapping(self, parts: list[Any], /) -> bytes:
         if self._key:
             raise NotEncoded("not hashable")
         made = dict(zip(parts[::2], parts[1::2], strict=True))
-        return b"\xc1d" + _array(len(made)) + b"".join(sorted(key + item for key, item in made.items()))
+        return b"\xc1d" + _array(sorted(key + item for key, item in made.items()))
 
 
-def _array(count: int) -> bytes:
-    if count < 16:
-        return bytes([0x90 | count])
-    return b"\xdc" + count.to_bytes(2, "big") if count < 1 << 16 else b"\xdd" + count.to_bytes(4, "big")
+def _array(parts: Iterable[bytes]) -> bytes:
+    """Return a MessagePack array of these parts, which are already encoded."""
+    return encode_large([*map(Raw, parts)])
 
 
 def _has_zone(code: int, data: bytes) -> bool:

@@ -43,7 +43,8 @@ def key_of(prefix: str, number: int) -> str:
 def number_in(prefix: str, key: object) -> int | None:
     """Return the number of the entry with this key, or None if this is not the key of an entry under the prefix.
 
-    No series gets as far as numbers of all 16 digits. They are a program's own, such as times in microseconds.
+    No series reaches a number with 16 significant digits, so such a number is the program's own, such as a time in
+    microseconds.
     """
     if type(key) is not str or len(key) != len(prefix) + DIGITS or not key.startswith(prefix):
         return None
@@ -253,10 +254,8 @@ class QueueTable:
             raise LeaseLost("the job was lost before it was finished, and another worker may have it now")
 
     def forget(self, position: int) -> None:
-        """Remove the job whose key was at `position`, if there is one. Called when a key is removed."""
-        job = self.jobs.pop(position, None)
-        if job is None:
-            return
+        """Remove the job whose key was at `position`. Called when that key is removed."""
+        job = self.jobs.pop(position)
         self._counts[job.prefix] -= 1
         if job.due:
             self._clock.set(Kind.JOB, position, None)
@@ -326,9 +325,7 @@ class QueueTable:
                 job.attempts, rest_ms = job.attempts - 1, 0
             self._free_or_rest(position, job, _rest_after(job.attempts) if rest_ms is None else rest_ms)
             return job
-        if request not in self.waiting:
-            return None
-        return self._leave_line(request)
+        return self._leave_line(request) if request in self.waiting else None
 
     def _leave_line(self, request: int) -> Waiting:
         waited = self.waiting.pop(request)

@@ -281,11 +281,8 @@ class StateMachine(KeyMap):
         return None if item is None else item.value
 
     def _pop_item(self, op: cmd.PopItem) -> cmd.Result:
-        if not self.items:
-            return None
-        item = self._remove(next(reversed(self.items)))
-        assert item is not None
-        return [item.key, item.value]
+        item = self._remove(next(reversed(self.items))) if self.items else None
+        return None if item is None else [item.key, item.value]
 
     def _clear(self, op: cmd.Clear) -> cmd.Result:
         count = len(self.items)

@@ -26,7 +26,6 @@ from replidict.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock,
 from replidict.operating_system import sync as sync
 from replidict.security import named_among
 from replidict.storage import schema
-from replidict.storage.schema import create
 
 # -- directory lock ---------------------------------------------------------------------------------------------------
 #
@@ -212,10 +211,8 @@ def _publish(temporary: Path, target: Path) -> None:
 
 def remove(path: Path) -> None:
     """Remove a file if it exists. Errors are ignored."""
-    try:
-        path.unlink(missing_ok=True)
-    except OSError:
-        pass
+    with suppress(OSError):
+        path.unlink()
 
 
 # -- damage -----------------------------------------------------------------------------------------------------------
@@ -495,13 +492,8 @@ class Directory:
         beginning = begin()
         born = restoring if fill is not None else self.path / f"{FILE_NAME}.new"
         try:
-            make_private(born)
-            # Without `uri=True`, some builds of SQLite could not attach the backup by its URI.
-            with closing(sqlite3.connect(born.absolute().as_uri(), uri=True, isolation_level=None)) as db:
-                # Nobody reads the file before it is complete, so SQLite needs no journal.
-                db.execute("PRAGMA journal_mode = OFF")
-                db.execute("PRAGMA synchronous = OFF")
-                create(db)
+            with new_database(born) as db:
+                schema.create(db)
                 write_founding_facts(db, address, beginning)
                 if fill is not None:
                     fill(db)
@@ -627,3 +619,14 @@ def make_private(path: Path) -> None:
     """Create an empty file that only its owner can read or write. An existing file is replaced."""
     path.unlink(missing_ok=True)
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+
+
+@contextmanager
+def new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Create an empty database with `make_private`, and connect to it. SQLite writes no journal and syncs nothing, so
+    nobody may read the file before it is complete."""
+    make_private(path)
+    # Without `uri=True`, some builds of SQLite can't attach another file by its URI.
+    with closing(sqlite3.connect(path.absolute().as_uri(), uri=True, isolation_level=None)) as db:
+        db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        yield db

@@ -286,7 +286,7 @@ def _fitting(entries: Iterable[Entry], max_bytes: int) -> list[Entry]:
 
 COMPACT_STEP = 20_000
 """The maximum number of log entries to delete in one transaction. Deleting more would delay writes that arrive
-meanwhile. Deleting less would let the log grow, because many writers can add that many between two steps of the state
+meanwhile. Deleting fewer would let the log grow, because many writers can add that many between two steps of the state
 table."""
 
 LOG_RETAIN_BYTES = 64 * 1024 * 1024

@@ -20,7 +20,7 @@ from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
 from replidict.machine.queues import Series
 from replidict.storage import directory, schema
-from replidict.storage.directory import FILE_NAME, Beginning, Directory, check_sqlite, make_private, remove
+from replidict.storage.directory import FILE_NAME, Beginning, Directory, check_sqlite, remove
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_kept, has_large, put_facts
 from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows
@@ -114,11 +114,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
 
     Can be called from any thread. If it fails, it raises one of `directory.FAILURES`.
     """
-    make_private(target)
-    with closing(sqlite3.connect(target.absolute().as_uri(), uri=True, isolation_level=None)) as db:
-        # Nobody reads the file before it is complete, so SQLite needs no journal.
-        db.execute("PRAGMA journal_mode = OFF")
-        db.execute("PRAGMA synchronous = OFF")
+    with directory.new_database(target) as db:
         db.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
         db.execute("ATTACH ? AS source", (source_uri,))
         db.execute("BEGIN")  # begin here, so that the source's format can't change once it has been read

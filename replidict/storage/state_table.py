@@ -83,7 +83,7 @@ class StateTable:
         self.due = False
         """Whether enough changes have gathered for a step (rule 2)."""
         self.pages_changed = 0
-        """Roughly how many pages the steps have changed in a large table. `Store` resets this at each checkpoint."""
+        """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
 

@@ -466,7 +466,6 @@ class Store:
         """
         try:
             if self._failed is None:
-                self.commit()
                 self.flush()
         except StorageError as error:
             logger.warning("%s", error)
