@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,7 @@ from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.offline import inspect
+from replidict.storage.snapshot import Snapshot, create
 from replidict.storage.store import Store
 
 encode = DEFAULT_CODEC.encode
@@ -43,44 +44,21 @@ class Rig:
         founders: Sequence[str] = ("local",),
         wrap: Callable[[sqlite3.Connection], Any] | None = None,
     ) -> None:
-        self.directory = Directory(path)
-        self.mark: HighWaterMark | None = None
-        try:
+        with ExitStack() as files:
+            self.directory = files.enter_context(closing(Directory(path)))
+            self.file = self.directory.file
             self.directory.create_database(founders[0], lambda: founded_by(founders))
-            self.connection = connect(self.directory.file, "fsync")
-            try:
-                self.mark = HighWaterMark(path / "mark")
-                self.wrapped: Any = wrap(self.connection) if wrap else self.connection
-                self.store = Store(
-                    self.wrapped,
-                    self.directory.file.absolute().as_uri(),
-                    log_retain=log_retain,
-                    mark=self.mark,
-                )
-                self.machine = StateMachine(DEFAULT_CODEC)
-                self.store.load_into(self.machine)
-                self.replayed = self.log.last_index - self.store.applied.index
-                self.apply(self.log.entries_from(self.store.applied.index + 1, 1 << 62))
-            except BaseException:
-                self.connection.close()
-                raise
-        except BaseException:
-            self.close_files()
-            raise
+            self.connection = files.enter_context(closing(connect(self.file, "fsync")))
+            mark = files.enter_context(closing(HighWaterMark(self.directory.mark)))
+            self.wrapped: Any = wrap(self.connection) if wrap else self.connection
+            self.store = Store(self.wrapped, self.file.as_uri(), log_retain=log_retain, mark=mark)
+            self.log: Any = self.store.log
+            self.machine = StateMachine(DEFAULT_CODEC)
+            self.store.load_into(self.machine)
+            self.replayed = self.log.last_index - self.store.applied.index
+            self.apply(self.log.entries_from(self.store.applied.index + 1, 1 << 62))
+            self.close_files = files.pop_all().close
         self._session = self._sequence = 0
-
-    @property
-    def log(self) -> Any:
-        return self.store.log
-
-    @property
-    def file(self) -> Path:
-        return self.directory.file
-
-    def close_files(self) -> None:
-        if self.mark is not None:
-            self.mark.close()
-        self.directory.close()
 
     def close(self) -> None:
         self.store.close()
@@ -88,7 +66,6 @@ class Rig:
 
     def crash(self) -> None:
         """Close the files without writing anything."""
-        self.connection.close()
         self.close_files()
 
     def append(self, *operations: cmd.Operation, term: int = 1) -> list[Entry]:
@@ -113,30 +90,46 @@ class Rig:
             assert not isinstance(outcome, BatchApplied) or isinstance(outcome.results, list), outcome
             self.store.record(entry.term, self.machine.take_changes())
 
-    def perform(self, *operations: cmd.Operation, term: int = 1) -> None:
-        """Append, commit and apply. When this returns, the operations are acknowledged."""
-        entries = self.append(*operations, term=term)
+    def commit(self, entries: list[Entry]) -> None:
+        """Make the log durable, and apply these entries."""
         self.store.commit()
         self.apply(entries)
 
-    def perform_alone(self, command: cmd.Command) -> None:
-        """Like `perform`, for a command that is an entry by itself."""
+    def perform(self, *operations: cmd.Operation, term: int = 1) -> None:
+        """Append, commit and apply. When this returns, the operations are acknowledged."""
+        self.commit(self.append(*operations, term=term))
+
+    def append_alone(self, command: cmd.Command) -> Entry:
+        """Append a command that is an entry by itself, without making it durable."""
         if not self.store.term:
             self.store.set_vote(1, None)
         entry = Entry(self.log.last_index + 1, self.store.term, cmd.encode(command))
         self.log.append([entry])
-        self.store.commit()
-        self.apply([entry])
+        return entry
+
+    def perform_alone(self, command: cmd.Command) -> None:
+        """Like `perform`, for a command that is an entry by itself."""
+        self.commit([self.append_alone(command)])
 
     def put(self, key: str, value: Any) -> None:
-        self.perform(cmd.Put(encode_key(key), encode(value)))
+        self.perform(put(key, value))
 
     def put_many(self, key: str, count: int, value: Any = 0) -> list[Entry]:
         """Commit `count` writes at once, then apply them one by one."""
         entries = [entry for _ in range(count) for entry in self.append(put(key, value))]
-        self.store.commit()
-        self.apply(entries)
+        self.commit(entries)
         return entries
+
+    def snapshot(self, path: Path) -> Snapshot:
+        """Take a snapshot of everything that is applied."""
+        self.store.flush()
+        return create(self.store.uri, path)
+
+    def install(self, snapshot: Snapshot) -> None:
+        """Install a snapshot, and load it into the state machine. The next write opens a new session."""
+        self.store.install(f"{snapshot.path.as_uri()}?mode=ro")
+        self.store.load_into(self.machine)
+        self._session = self._sequence = 0
 
     def wal(self) -> bytes:
         """Return the current write-ahead log."""
@@ -151,28 +144,21 @@ class Rig:
         while entries and entries[-1].index < self.log.last_index:
             entries += self.log.entries_from(entries[-1].index + 1, 1 << 62)
         items = [(key, item.value, item.revision, item.position) for key, item in self.machine.items.items()]
-        vote = (self.store.term, self.store.voted_for)
-        return (
-            items,
-            dict(self.machine.sessions),
-            vote,
-            self.store.members,
-            self.log.last_index,
-            self.log.last_term,
-            entries,
-        )
+        vote, end = (self.store.term, self.store.voted_for), (self.log.last_index, self.log.last_term)
+        return items, dict(self.machine.sessions), vote, self.store.members, end, entries
 
 
-@contextmanager
-def rig(path: Path, **arguments: Any) -> Iterator[Rig]:
-    opened = Rig(path, **arguments)
-    try:
-        yield opened
-    finally:
-        opened.close()
+def rig(path: Path, **arguments: Any) -> closing[Rig]:
+    return closing(Rig(path, **arguments))
 
 
-def put(key: str, value: Any) -> cmd.Put:
+def after_a_crash(one: Rig) -> closing[Rig]:
+    """Let a rig crash, and open its directory again."""
+    one.crash()
+    return rig(one.directory.path)
+
+
+def put(key: Any, value: Any) -> cmd.Put:
     return cmd.Put(encode_key(key), encode(value))
 
 
@@ -200,13 +186,10 @@ class Failing:
         self.statements: list[str] = []
         self.fails: str | None = None
 
-    def _see(self, sql: str) -> None:
+    def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
         self.statements.append(sql.split("(")[0].strip())
         if self.fails is not None and sql.startswith(self.fails):
             raise sqlite3.OperationalError("disk I/O error")
-
-    def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
-        self._see(sql)
         return self._connection.execute(sql, *args)
 
     def __getattr__(self, name: str) -> Any:
@@ -231,6 +214,12 @@ def verdict(path: Path, expected: tuple[Any, ...]) -> str:
         opened.close()
     assert found == expected, "it was opened, but something is missing or different"
     return "whole"
+
+
+def execute(file: Path, statement: str) -> list[Any]:
+    """Run a statement on a database, as another program would. Returns the rows."""
+    with closing(sqlite3.connect(file, isolation_level=None)) as db:
+        return db.execute(statement).fetchall()
 
 
 def format_of(file: Path) -> int:

@@ -33,10 +33,8 @@ tz: Any = import_module("dateutil.tz")
 
 # Strategies for nested values of all supported types.
 
-offsets = st.builds(
-    dt.timezone,
-    st.timedeltas(dt.timedelta(hours=-23, minutes=-59), dt.timedelta(hours=23, minutes=59)),
-)
+LONGEST = dt.timedelta(hours=23, minutes=59)
+offsets = st.builds(dt.timezone, st.timedeltas(-LONGEST, LONGEST))
 named_offsets = st.builds(lambda zone, name: dt.timezone(zone.utcoffset(None), name), offsets, st.text(max_size=5))
 fixed_zones = st.none() | st.just(dt.UTC) | offsets | named_offsets
 zones = fixed_zones | st.sampled_from(["UTC", "Europe/Paris", "America/New_York", "Asia/Kolkata"]).map(ZoneInfo)
@@ -44,6 +42,10 @@ any_text = st.text(st.characters(exclude_categories=[])) | st.text()
 integers = st.integers() | st.integers(60, 70).flatmap(
     lambda bits: st.sampled_from([s * 2**bits + d for s in (1, -1) for d in (-1, 0, 1)])
 )
+
+
+def _in_zone(time: Any, zone: dt.tzinfo | None, fold: int) -> Any:
+    return time.replace(tzinfo=zone, fold=fold)
 
 
 def scalars(zones: st.SearchStrategy[Any], nan: bool) -> st.SearchStrategy[Any]:
@@ -56,26 +58,22 @@ def scalars(zones: st.SearchStrategy[Any], nan: bool) -> st.SearchStrategy[Any]:
         st.binary(max_size=20),
         st.decimals(allow_nan=nan),
         st.sampled_from([Decimal("-0"), Decimal("0E+7"), Decimal("1.10"), Decimal("-Infinity"), Decimal("1E-99999")]),
-        st.builds(
-            lambda t, zone, fold: t.replace(tzinfo=zone, fold=fold), st.datetimes(), zones, st.sampled_from([0, 1])
-        ),
-        st.builds(lambda t, zone, fold: t.replace(tzinfo=zone, fold=fold), st.times(), zones, st.sampled_from([0, 1])),
+        st.builds(_in_zone, st.datetimes(), zones, st.sampled_from([0, 1])),
+        st.builds(_in_zone, st.times(), zones, st.sampled_from([0, 1])),
         st.dates(),
         st.timedeltas(),
         st.builds(UUID, bytes=st.binary(min_size=16, max_size=16), is_safe=st.sampled_from(SafeUUID)),
     )
 
 
-hashables = st.recursive(
-    scalars(zones, nan=True).filter(lambda v: not (type(v) is Decimal and v.is_snan())),
-    lambda inner: st.lists(inner, max_size=4).map(tuple) | st.frozensets(inner, max_size=4),
-    max_leaves=6,
-)
-keys = st.recursive(
-    scalars(fixed_zones, nan=False),
-    lambda inner: st.lists(inner, max_size=4).map(tuple) | st.frozensets(inner, max_size=4),
-    max_leaves=6,
-)
+def nested(leaves: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    return st.recursive(
+        leaves, lambda inner: st.lists(inner, max_size=4).map(tuple) | st.frozensets(inner, max_size=4), max_leaves=6
+    )
+
+
+hashables = nested(scalars(zones, nan=True).filter(lambda v: not (type(v) is Decimal and v.is_snan())))
+keys = nested(scalars(fixed_zones, nan=False))
 values = st.recursive(
     scalars(zones, nan=True) | st.sampled_from([Decimal("sNaN"), Decimal("-NaN17")]) | st.binary().map(bytearray),
     lambda inner: st.one_of(
@@ -113,8 +111,10 @@ def same(a: Any, b: Any) -> bool:
 
 @given(values)
 def test_round_trip(value: Any) -> None:
-    """A decoded value equals the original, and has the same types at every level (promise 6)."""
+    """A decoded value equals the original, and has the same types at every level (promise 6). The same value always
+    gives the same bytes, even after a round trip (rule 2)."""
     assert same(decode(encode(value)), value)
+    assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
 
 
 @given(keys)
@@ -123,12 +123,6 @@ def test_key_round_trip(key: Any) -> None:
     back = decode_key(encode_key(key))
     assert same(back, key)
     assert {key: "found"}[back] == "found"
-
-
-@given(values)
-def test_encoding_repeats(value: Any) -> None:
-    """The same value always gives the same bytes, even after a round trip (rule 2)."""
-    assert encode(value) == encode(copy.deepcopy(value)) == encode(decode(encode(value)))
 
 
 def test_huge_int() -> None:
@@ -167,7 +161,7 @@ def test_shared_references_are_fine() -> None:
 class Offset(dt.tzinfo):
     """Like the class that pydantic uses: its offset doesn't depend on the time."""
 
-    def __init__(self, hours: float) -> None:
+    def __init__(self, hours: float = 1) -> None:
         self.offset = dt.timedelta(hours=hours)
 
     def utcoffset(self, when: dt.datetime | None, /) -> dt.timedelta:
@@ -194,10 +188,6 @@ def test_a_fixed_offset_becomes_a_timezone(zone: dt.tzinfo) -> None:
 # Values that are refused.
 
 
-class Unknown:
-    """A hashable object that can't be encoded."""
-
-
 class Colour(IntEnum):
     RED = 1
 
@@ -206,21 +196,15 @@ class Text(str):
     __slots__ = ()
 
 
-class Zone(dt.tzinfo):
-    def utcoffset(self, when: dt.datetime | None, /) -> dt.timedelta | None:
-        return None
+class Zone(Offset):
+    """Has no offset."""
 
-    dst = utcoffset
-
-    def tzname(self, when: dt.datetime | None, /) -> str | None:
+    def utcoffset(self, when: dt.datetime | None, /) -> Any:
         return None
 
 
 class Seasons(Offset):
     """Has the same offset without a time and in winter, but another one in summer."""
-
-    def __init__(self) -> None:
-        super().__init__(1)
 
     def utcoffset(self, when: dt.datetime | None, /) -> dt.timedelta:
         return self.offset * (2 if when is not None and 3 < when.month < 11 else 1)
@@ -261,16 +245,12 @@ def test_refused(value: Any, words: list[str]) -> None:
 
 def test_zone_from_a_file_is_refused() -> None:
     """A `ZoneInfo` from a file is refused: other machines may not know its key, or may have other rules for it."""
-    for root in zoneinfo.TZPATH:
-        path = Path(root, "Asia", "Tokyo")
-        if path.exists():
-            with path.open("rb") as file:
-                for key in (None, "Europe/Paris", "No/Such"):
-                    file.seek(0)
-                    with pytest.raises(EncodingError, match=r"at \.tzinfo.*use ZoneInfo"):
-                        encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo.from_file(file, key=key)))
-            return
-    pytest.skip("this machine has no time zone files")
+    files = [path for root in zoneinfo.TZPATH if (path := Path(root, "Asia", "Tokyo")).exists()]
+    if not files:
+        pytest.skip("this machine has no time zone files")
+    for key in (None, "Europe/Paris", "No/Such"):
+        with files[0].open("rb") as file, pytest.raises(EncodingError, match=r"at \.tzinfo.*use ZoneInfo"):
+            encode(dt.datetime(2024, 1, 1, tzinfo=ZoneInfo.from_file(file, key=key)))
 
 
 def nest(depth: int, wrap: Callable[[Any], Any]) -> Any:
@@ -361,7 +341,7 @@ def test_refused_keys(key: Any, word: str) -> None:
 
 def test_a_refused_key_is_said_to_be_the_key() -> None:
     """The error for a refused key says that it is about the key, and suggests nothing that only works for values."""
-    for key, where in ((Unknown(), "this key: "), ((1, Unknown()), r"this key: the part at \[1\]")):
+    for key, where in ((object(), "this key: "), ((1, object()), r"this key: the part at \[1\]")):
         with pytest.raises(EncodingError, match=where) as refused:
             encode_key(key)
         assert "codec of your own" not in str(refused.value) and "bytearray" not in str(refused.value)
@@ -426,6 +406,10 @@ def test_golden_bytes(value: Any, data: str) -> None:
 # Hostile bytes.
 
 
+def extension(code: int, payload: bytes) -> bytes:
+    return b"\xc9" + struct.pack(">Ib", len(payload), code) + payload
+
+
 def decode_hostile(data: bytes) -> None:
     """Fail unless `data` raises `EncodingError` or decodes to a value that survives a round trip."""
     try:
@@ -445,9 +429,8 @@ def test_random_bytes(data: bytes) -> None:
 @given(st.integers(-2, 15), st.one_of(st.binary(), values.map(encode), st.lists(values).map(encode)))
 def test_hostile_extensions(code: int, payload: bytes) -> None:
     """An extension with any payload, bare or as a key, decodes to a value or raises `EncodingError`."""
-    extension = b"\xc9" + struct.pack(">Ib", len(payload), code) + payload
-    decode_hostile(extension)
-    decode_hostile(b"\x81" + extension + b"\x01")
+    decode_hostile(extension(code, payload))
+    decode_hostile(b"\x81" + extension(code, payload) + b"\x01")
 
 
 @given(values, st.randoms(use_true_random=False))
@@ -479,7 +462,9 @@ def test_mutated_encodings(value: Any, rng: random.Random) -> None:
         b"\x81\x01" * 100_000,
         b"\x81\x91" * 100_000,
         encode(nest(60, lambda v: (v,))).replace(b"\x01", b"\xc7"),
+        nest(3_000, lambda v: extension(3, b"\x91" + (b"\x01" if v == 1 else v))),
     ],
+    ids=lambda data: data[:12].hex(),
 )
 def test_malformed(data: bytes) -> None:
     """Malformed bytes are refused, however deeply they are nested."""
@@ -487,17 +472,6 @@ def test_malformed(data: bytes) -> None:
         decode(data)
     with pytest.raises(EncodingError):
         decode_key(data)
-
-
-def test_deeply_nested_extensions() -> None:
-    """Thousands of nested extensions raise `EncodingError`, without a `RecursionError` or a crash."""
-    data = b"\x01"
-    for _ in range(3_000):
-        data = b"\x91" + data
-        data = b"\xc9" + struct.pack(">Ib", len(data), 3) + data
-    for read in (decode, decode_key):
-        with pytest.raises(EncodingError):
-            read(data)
 
 
 @pytest.mark.parametrize(
@@ -525,7 +499,7 @@ def test_hostile_zone_keys(key: str) -> None:
     """The key of a time zone can't lead out of the time zone database, and an unknown one raises `EncodingError`."""
     payload = encode([1, 2, 3, 0, 0, None])[:-1] + encode(key)
     with pytest.raises(EncodingError):
-        decode(b"\xc9" + struct.pack(">Ib", len(payload), 10) + payload)
+        decode(extension(10, payload))
 
 
 def _names_a_zone(value: Any) -> bool:

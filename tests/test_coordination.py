@@ -15,10 +15,13 @@ from hypothesis import strategies as st
 
 from replidict.machine import commands as cmd
 from replidict.machine import key_map
-from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
-from replidict.machine.outcomes import BatchApplied, Changes
+from replidict.machine.codec import decode, encode, encode_key
+from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.node.reads import pairs_in_order
+from tests.storage_support import put
+from tests.test_state_machine import apply_next, opened, reloaded, results
+from tests.test_transactions_machine import inc
 
 KEYS = ["a", "b", "c"]
 LEASES = [1, 2, 3]
@@ -32,13 +35,10 @@ class Log:
     """A state machine that applies one operation at a time, and can be stored and loaded like that of a node."""
 
     def __init__(self) -> None:
-        self.machine = StateMachine(DEFAULT_CODEC)
-        self.machine.apply(1, cmd.encode(cmd.OpenSession(b"n" * 16)))
-        self._sequence = 0
+        self.machine = opened()
 
-    def apply(self, command: cmd.Command) -> Changes:
-        self.last = self.machine.apply(self.machine.applied_index + 1, cmd.encode(command))
-        changes = self.machine.take_changes()
+    def _take_changes(self) -> Changes:
+        self.changes = changes = self.machine.take_changes()
         told = [*chain(*self.machine.take_told())]
         if not changes.cleared and not changes.deleted:
             assert told == changes.rows
@@ -46,27 +46,19 @@ class Log:
         return changes
 
     def perform(self, operation: cmd.Operation) -> cmd.Result:
-        self._sequence += 1
-        self.changes = self.apply(cmd.TimedBatch(1, self._sequence, self._sequence - 1, [operation]))
-        assert isinstance(self.last, BatchApplied)
-        assert isinstance(self.last.results, list)
-        return self.last.results[0]
+        last = self.machine.sessions[1].sequence
+        found = results(self.machine, cmd.encode(cmd.TimedBatch(1, last + 1, last, [operation])))
+        self._take_changes()
+        assert isinstance(found, list)
+        return found[0]
 
     def tick(self, milliseconds: int) -> Changes:
-        return self.apply(cmd.Tick(milliseconds))
+        apply_next(self.machine, cmd.encode(cmd.Tick(milliseconds)))
+        return self._take_changes()
 
     def reload(self) -> None:
         """Load what was stored into a new state machine."""
-        old, self.machine = self.machine, StateMachine(DEFAULT_CODEC)
-        rows = [(item.position, item.key, item.value, item.revision) for item in old.items.values()]
-        self.machine.load(
-            rows,
-            list(old.sessions.items()),
-            index=old.applied_index,
-            revision=old.revision,
-            next_position=old.take_changes().next_position,
-            kept=list(old.kept.items()),
-        )
+        self.machine = reloaded(self.machine)
 
     @property
     def map(self) -> dict[Any, Any]:
@@ -98,11 +90,8 @@ class Model:
         """Returns the keys that expire."""
         self.now = max(self.now, milliseconds)
         ended = [lease for lease, (_, deadline) in self.leases.items() if deadline <= self.now]
-        gone = [
-            key
-            for key in self.map
-            if self.deadlines.get(key, self.now + 1) <= self.now or self.hangs_on.get(key) in ended
-        ]
+        due = [key for key, deadline in self.deadlines.items() if deadline <= self.now]
+        gone = [key for key in self.map if key in due or self.hangs_on.get(key) in ended]
         self.end(ended, gone)
         return gone
 
@@ -230,19 +219,18 @@ def run(log: Log, model: Model, step: Operation) -> None:
         case ("reload",):
             log.reload()
         case "put", key, value:
-            log.perform(cmd.Put(encode_key(key), encode(value)))
+            log.perform(put(key, value))
             model.put(key, value)
         case "expiring", key, value, ttl, lease:
-            said = log.perform(cmd.Expiring(cmd.Put(encode_key(key), encode(value)), ttl, lease))
+            said = log.perform(cmd.Expiring(put(key, value), ttl, lease))
             if lease is None or lease in model.leases:
                 model.put(key, value, ttl, lease)
                 assert isinstance(said, int)
             else:
-                assert isinstance(said, str)
-                assert said.startswith("LeaseLost: ")
+                assert refused(said, "LeaseLost")
         case "increment", key, by:
             model.increment(key, by)
-            assert log.perform(increment(key, by)) == encode(model.map[key])
+            assert log.perform(inc(key, by)) == encode(model.map[key])
         case "count", key, by, ttl:
             if key not in model.map:
                 model.put(key, 0, ttl)
@@ -252,10 +240,9 @@ def run(log: Log, model: Model, step: Operation) -> None:
         case "transact", fence, writes:
             transact(log, model, fence, writes)
         case "add", key, value, ttl:
-            assert log.perform(cmd.Expiring(cmd.Add(encode_key(key), encode(value)), ttl, None)) is (
-                key not in model.map
-            )
-            if key not in model.map:
+            absent = key not in model.map
+            assert log.perform(cmd.Expiring(cmd.Add(encode_key(key), encode(value)), ttl, None)) is absent
+            if absent:
                 model.put(key, value, ttl)
         case "expire", key, ttl:
             revision = log.machine.revision
@@ -302,13 +289,12 @@ def run(log: Log, model: Model, step: Operation) -> None:
             if held is not None:
                 model.leave(name, held.request)
         case "fenced", name, token, key:
-            said = log.perform(cmd.Fenced(name, token, cmd.Put(encode_key(key), encode(token))))
+            said = log.perform(cmd.Fenced(name, token, put(key, token)))
             if any(each.token == token for each in model.holders[name]):
                 model.put(key, token)
                 assert isinstance(said, int)
             else:
-                assert isinstance(said, str)
-                assert said.startswith("LockLost: ")
+                assert refused(said, "LockLost")
 
 
 def seen(machine: StateMachine) -> list[str]:
@@ -324,8 +310,8 @@ def seen(machine: StateMachine) -> list[str]:
     return keys
 
 
-def increment(key: str, by: int) -> cmd.Increment:
-    return cmd.Increment(encode_key(key), encode(by), encode(0))
+def refused(result: cmd.Result, error: str) -> bool:
+    return isinstance(result, str) and result.startswith(f"{error}: ")
 
 
 def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list[Operation]) -> None:
@@ -333,36 +319,33 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
     for write in writes:
         match write:
             case "put", key, value, ttl, lease:
-                put = cmd.Put(encode_key(key), encode(value))
-                made.append(put if ttl is None and lease is None else cmd.Expiring(put, ttl, lease))
+                plain = ttl is None and lease is None
+                made.append(put(key, value) if plain else cmd.Expiring(put(key, value), ttl, lease))
             case "delete", key:
                 made.append(cmd.Delete(encode_key(key)))
             case "increment", key, by:
-                made.append(increment(key, by))
+                made.append(inc(key, by))
     operation = cmd.Transact([], made)
     revision = log.machine.revision
     said = log.perform(operation if fence is None else cmd.Fenced(*fence, operation))
     if fence is not None and all(each.token != fence[1] for each in model.holders[fence[0]]):
-        refused = "LockLost: "
+        error = "LockLost"
     elif any(write[0] == "put" and write[4] not in (None, *model.leases) for write in writes):
-        refused = "LeaseLost: "
+        error = "LeaseLost"
     else:
         changed = [model.write(write) for write in writes]
         assert said == log.machine.revision == revision + any(changed)
         return
-    assert isinstance(said, str)
-    assert said.startswith(refused)
+    assert refused(said, error)
     assert (log.machine.revision, log.changes.rows, log.changes.kept) == (revision, [], {})
 
 
 def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared: bool, wait: bool) -> None:
-    elsewhere = any(model.find(other, request) for other in NAMES if other != name)
-    if elsewhere:
+    if any(model.find(other, request) for other in NAMES if other != name):
         return  # request numbers are random, so two names never get the same one
     said = log.perform(cmd.Acquire(name, request, lease, shared, NAMES[name], wait, "holder", "info"))
     if lease not in model.leases:
-        assert isinstance(said, str)
-        assert said.startswith("LeaseLost: ")
+        assert refused(said, "LeaseLost")
         return
     known = model.find(name, request)
     if known is None:
@@ -426,7 +409,7 @@ def test_what_is_due_goes_as_one_change_in_order_of_deadline() -> None:
     """One `Tick` removes all expired keys in one revision, ordered by deadline, and reports them as expired."""
     log = Log()
     for key, ttl in (("late", 30), ("never", 900), ("early", 10)):
-        log.perform(cmd.Expiring(cmd.Put(encode_key(key), encode(1)), ttl, None))
+        log.perform(cmd.Expiring(put(key, 1), ttl, None))
     changes = log.tick(30)
     assert [decode(row.key) for row in changes.rows] == ["early", "late"]
     assert {row.revision for row in changes.rows} == log.expired == {4}
@@ -449,7 +432,7 @@ def test_a_name_is_a_lock_or_a_semaphore() -> None:
 def test_any_number_is_a_ttl(ttl: int) -> None:
     """Even the largest ttls cause no overflow, and can be stored."""
     log = Log()
-    log.perform(cmd.Expiring(cmd.Put(encode_key("k"), encode(1)), ttl, None))
+    log.perform(cmd.Expiring(put("k", 1), ttl, None))
     log.perform(cmd.OpenLease(1, ttl))
     log.tick(2**64 - 1)
     assert log.map == {}
@@ -468,15 +451,15 @@ def test_many_renewals_cost_no_memory() -> None:
 
 def test_what_needs_the_time() -> None:
     """Only commands that set or move a deadline need to know the time, and so a `Tick` before them."""
-    put = cmd.Put(b"", b"")
-    leased, mortal = cmd.Expiring(put, None, 1), cmd.Expiring(put, 1, None)
+    write = cmd.Put(b"", b"")
+    leased, mortal = cmd.Expiring(write, None, 1), cmd.Expiring(write, 1, None)
     for plain in (
-        put, leased, cmd.Fenced("x", 1, put), cmd.Transact([], [put, leased]), cmd.Increment(b"", b"", b""),
+        write, leased, cmd.Fenced("x", 1, write), cmd.Transact([], [write, leased]), cmd.Increment(b"", b"", b""),
         cmd.Expire(b"", None), cmd.ReleaseLock("x", 1), cmd.EndLeases([1]),
     ):  # fmt: skip
         assert not cmd.needs_time(plain), plain
     for timed in (
-        mortal, cmd.Fenced("x", 1, mortal), cmd.Transact([], [put, mortal]),
+        mortal, cmd.Fenced("x", 1, mortal), cmd.Transact([], [write, mortal]),
         cmd.Fenced("x", 1, cmd.Transact([], [mortal])), cmd.IncrementExpiring(b"", b"", b"", 1), cmd.Expire(b"", 1),
         cmd.RenewLeases([1]), cmd.OpenLease(1, 1),
     ):  # fmt: skip

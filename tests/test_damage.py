@@ -6,13 +6,12 @@ import os
 import random
 import re
 import shutil
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from replidict import DiskFull, NotCommitted, ReplicatedDict
@@ -23,9 +22,24 @@ from replidict.storage import directory, schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from tests import storage_support
 from tests.clusters import node_of
-from tests.storage_support import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
+from tests.storage_support import (
+    FRAME,
+    WAL,
+    Rig,
+    after_a_crash,
+    execute,
+    flip,
+    image,
+    in_memory,
+    put,
+    rig,
+    verdict,
+    written,
+)
 
 FLIPS = 100
+NO_VOTE = msgspec.msgpack.encode(schema.Vote())
+LOSE_VOTE = f"UPDATE fact SET data = x'{NO_VOTE.hex()}', crc = {schema.fact_crc('vote', NO_VOTE)} WHERE name = 'vote'"
 
 
 @pytest.fixture
@@ -90,12 +104,11 @@ def test_a_file_cut_short_is_never_data_lost(victim: tuple[Path, tuple[Any, ...]
 
 def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
     """A node whose database was replaced by an older copy is refused, because it lacks acknowledged entries."""
-    one = Rig(tmp_path / "n")
-    one.put("k", 1)
-    old = image(tmp_path / "n", tmp_path / "old", mark=False)
-    one.put("k", 2)
-    everything = one.everything()
-    one.close()
+    with rig(tmp_path / "n") as one:
+        one.put("k", 1)
+        old = image(tmp_path / "n", tmp_path / "old", mark=False)
+        one.put("k", 2)
+        everything = one.everything()
     shutil.copy(tmp_path / "n" / "mark", old / "mark")
     assert "already acknowledged" in verdict(old, everything)
 
@@ -113,6 +126,7 @@ def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
         ("UPDATE session SET data = x'00'", "checksum of session"),
         ("DELETE FROM session", "sessions"),
         ("UPDATE fact SET data = x'00' WHERE name = 'vote'", "checksum of 'vote'"),
+        (LOSE_VOTE, "its term 0 is below the last log entry's 1"),
         ("DELETE FROM fact WHERE name = 'vote'", "facts"),
         ("DELETE FROM fact WHERE name = 'members'", "facts"),
         ("DELETE FROM fact WHERE name = 'applied'", "facts"),
@@ -126,34 +140,22 @@ def test_an_old_copy_put_back_is_refused(tmp_path: Path) -> None:
 def test_what_does_not_fit_together_is_refused(
     victim: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str
 ) -> None:
-    """Gaps, missing rows and wrong checksums are refused, with an error that names them."""
+    """Gaps, missing rows, wrong checksums and a lost vote are refused, with an error that names them."""
     copy = image(victim[0], tmp_path / "n")
-    with closing(sqlite3.connect(copy / FILE_NAME, isolation_level=None)) as db:
-        (last,) = db.execute("SELECT max(idx) FROM log").fetchone()
-        db.execute(statement.format(middle=last - 20, last=last))
+    ((last,),) = execute(copy / FILE_NAME, "SELECT max(idx) FROM log")
+    execute(copy / FILE_NAME, statement.format(middle=last - 20, last=last))
     assert re.search(reason.format(middle=last - 20), verdict(copy, victim[1]))
-
-
-def test_a_term_below_the_logs_is_refused(victim: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
-    """A node whose term is below that of its last log entry is refused, because its vote was lost."""
-    copy = image(victim[0], tmp_path / "n", mark=False)
-    with closing(sqlite3.connect(copy / FILE_NAME, isolation_level=None)) as db:
-        data = b"\x93\x00\xc0\x00"
-        db.execute("UPDATE fact SET data = ?, crc = ? WHERE name = 'vote'", (data, schema.fact_crc("vote", data)))
-    assert "its term 0 is below the last log entry's 1" in verdict(copy, victim[1])
 
 
 def test_a_flipped_bit_in_a_snapshot_never_spreads(tmp_path: Path) -> None:
     """A snapshot with a flipped bit is refused or has another checksum, and a truncated one is refused."""
     with rig(tmp_path / "n") as one:
         one.perform(*[put(f"k{each}", "v" * each) for each in range(200)])
-    with rig(tmp_path / "n") as one:
-        made = snapshot.create(one.store.uri, tmp_path / "snapshot")
+        made = one.snapshot(tmp_path / "snapshot")
     rng, copy = random.Random(5), tmp_path / "copy"
 
     def content(path: Path) -> list[Any]:
-        with closing(sqlite3.connect(path)) as db:
-            return [db.execute(f"SELECT * FROM {table}").fetchall() for table in ("state", "session", "fact")]
+        return [execute(path, f"SELECT * FROM {table}") for table in ("state", "session", "fact")]
 
     refused = 0
     for offset in [*range(0, 100, 3), *(rng.randrange(made.size) for _ in range(FLIPS))]:
@@ -187,6 +189,12 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path / "disk"
 
 
+def fill_up(filler: Path) -> None:
+    """Write to this file until its disk is full."""
+    with pytest.raises(OSError, match="No space"):
+        filler.write_bytes(bytes(4 << 20))
+
+
 def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     """A node refuses values while its disk still has some room. When other files take the rest, the node can still be
     read, opened again, and emptied (promise 8)."""
@@ -195,11 +203,8 @@ def test_a_full_disk_can_be_emptied(small_disk: Path) -> None:
     with ReplicatedDict[str, str](path) as opened:
         with pytest.raises(DiskFull, match=r"disk of this node is full.*Delete keys"):
             for number in range(10_000):
-                opened[f"k{number}"] = "x" * 5000
-                stored[f"k{number}"] = "x" * 5000
-        with pytest.raises(OSError, match="No space"), filler.open("wb", buffering=0) as file:
-            while file.write(bytes(4096)):
-                pass
+                opened[f"k{number}"] = stored[f"k{number}"] = "x" * 5000
+        fill_up(filler)
         assert opened == stored
         del opened["k0"], stored["k0"]
     with ReplicatedDict[str, str](path) as opened:
@@ -243,13 +248,9 @@ def test_a_write_ahead_log_that_can_not_be_copied_goes_on(small_disk: Path) -> N
     node = Rig(small_disk / "n")
     for number in range(30):
         node.put(f"k{number}", "x" * 5000)
-    with pytest.raises(OSError, match="No space"), (small_disk / "filler").open("wb", buffering=0) as file:
-        while file.write(bytes(4096)):
-            pass
-    content = node.content()
-    node.crash()
-    with rig(small_disk / "n") as again:
-        assert again.content() == content
+    fill_up(small_disk / "filler")
+    with after_a_crash(node) as again:
+        assert again.content() == node.content()
 
 
 def test_a_disk_that_fills_up_is_reported_in_time() -> None:

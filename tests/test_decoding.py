@@ -6,7 +6,6 @@ import datetime as dt
 import sys
 import zoneinfo
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -100,13 +99,7 @@ def test_running_out_of_memory_is_no_fault_of_the_value(d: Dict, codec: Picky) -
 
 def test_the_rest_can_be_read(d: Dict) -> None:
     """The keys, `in`, `len` and the other values still work, and `repr` raises nothing."""
-    rest = {}
-    for key in d:
-        try:
-            rest[key] = d[key]
-        except DecodingError:
-            continue
-    assert rest == {"first": 1, "last": 3} and len(d) == 3 and "k" in d
+    assert (d["first"], d["last"]) == (1, 3) and list(d) == ["first", "k", "last"] and len(d) == 3 and "k" in d
     for shown in (repr(d), repr(d.items()), repr(d.values())):
         assert "can't be decoded" in shown and "3" in shown
 
@@ -168,7 +161,7 @@ def test_what_was_decoded_is_what_is_removed(alone: Dict, codec: Picky, pop: Cal
     assert len(alone) == 0
 
 
-def test_the_last_is_the_last_when_it_is_removed(alone: Dict, codec: Picky) -> None:
+def test_popitem_removes_what_is_last_by_then(alone: Dict, codec: Picky) -> None:
     """If keys are added or removed meanwhile, `popitem` removes the item that is last now."""
     alone.update({"a": 1, "b": 2})
     codec.before = lambda: alone.set("c", 3)
@@ -233,13 +226,11 @@ def test_in_the_command(tmp_path: Path, codec: Picky, no_time_zones: Callable[[]
     address = free_addresses(1)[0]
 
     def told(key: str) -> str:
-        settings = {"REPLIDICT_NODE": address}
-        done = CliRunner(env=settings).invoke(main, ["get", key])
+        done = CliRunner(env={"REPLIDICT_NODE": address}).invoke(main, ["get", key])
         assert done.exit_code == 1 and done.stdout == ""
         return done.stderr
 
-    with ExitStack() as stack:
-        d = stack.enter_context(ReplicatedDict[Any, Any](tmp_path / "1", address=address, codec=codec, options=QUICK))
+    with ReplicatedDict[Any, Any](tmp_path / "1", address=address, codec=codec, options=QUICK) as d:
         d.set("k", "odd", timeout=30)
         assert "the value of key 'k' can't be decoded" in told("k")
         d["object"] = [1]

@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterable, Mapping
 from random import Random
 from typing import Any
 from unittest import mock
 
 import msgspec
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict.machine import commands as cmd
 from replidict.machine import digest
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.outcomes import Item, Session
 from replidict.machine.state_machine import StateMachine
-from tests.test_state_machine import _histories, replay
-
-
-def loaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
-    """A new machine with the state of `machine`. Sessions and kept rows are loaded in any order."""
-    again = StateMachine(DEFAULT_CODEC)
-    rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
-    sessions, kept = list(machine.sessions.items()), list(machine.kept.items())
-    if order is not None:
-        order.shuffle(sessions)
-        order.shuffle(kept)
-    again.load(
-        rows, sessions, index=machine.applied_index, revision=machine.revision,
-        next_position=machine.next_position, kept=kept,
-    )  # fmt: skip
-    return again
+from tests.storage_support import put
+from tests.test_state_machine import _histories, do, opened, reloaded, replay
 
 
 @settings(max_examples=60, deadline=None)
@@ -53,10 +37,10 @@ def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[
         if order.random() < 0.5:
             machine.digest()
         if order.random() < 0.5:
-            machine = loaded(machine)
+            machine = reloaded(machine)
     replay(history, machine)
     machine.take_changes()
-    assert machine.digest() == whole.digest() == loaded(whole, order).digest()
+    assert machine.digest() == whole.digest() == reloaded(whole, order).digest()
 
 
 def test_the_digest_is_the_same_everywhere() -> None:
@@ -74,54 +58,39 @@ SESSION = Session(2, 9, ((1, [True, 7]), (2, ["LockLost: gone"])))
 replace = msgspec.structs.replace
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda state: state[0].__setitem__(0, replace(ITEM, key=encode_key("kez"))),
-        lambda state: state[0].__setitem__(0, replace(ITEM, value=encode("valuf"))),
-        lambda state: state[0].__setitem__(0, replace(ITEM, revision=6)),
-        lambda state: state[0].__setitem__(0, replace(ITEM, position=2)),
-        lambda state: state[0].clear(),
-        lambda state: state[1].update({5: replace(SESSION, sequence=3)}),
-        lambda state: state[1].update({5: replace(SESSION, used=8)}),
-        lambda state: state[1].update({5: replace(SESSION, replies=((1, [False, 7]), *SESSION.replies[1:]))}),
-        lambda state: state[1].update({5: replace(SESSION, replies=((1, [True, 7]), (2, ["LeaseLost: gone"])))}),
-        lambda state: state[1].update({6: state[1].pop(5)}),
-        lambda state: state[1].clear(),
-        lambda state: state[2].update(token=b"\x02"),
-        lambda state: state[2].update(tokem=state[2].pop("token")),
-        lambda state: state[2].clear(),
-        lambda state: state[3].update(revision=8),
-        lambda state: state[3].update(next_position=5),
-    ],
-)
-def test_whatever_differs_makes_another_digest(change: Callable[[Any], None]) -> None:
+def digest_with(
+    items: Iterable[Item] = (ITEM,),
+    sessions: Mapping[int, Session] = {5: SESSION},
+    kept: Mapping[str, bytes] = {"token": b"\x01"},
+    counters: tuple[int, int] = (7, 4),
+) -> bytes:
+    return digest_of(StateDigest(items, sessions, kept).settle(), *counters)
+
+
+def test_any_difference_changes_the_digest() -> None:
     """Every key, value, revision, position, session, reply, kept row and counter affects the digest."""
-
-    def made(state: Any) -> bytes:
-        return digest_of(StateDigest(*state[:3]).settle(), **state[3])
-
-    state: Any = ([ITEM], {5: SESSION}, {"token": b"\x01"}, {"revision": 7, "next_position": 4})
-    before = made(state)
-    change(state)
-    assert made(state) != before
+    items: list[dict[str, Any]] = [{"key": b"\xa3kez"}, {"value": b"\xa5valuf"}, {"revision": 6}, {"position": 2}]
+    replies = [((1, [False, 7]), (2, ["LockLost: gone"])), ((1, [True, 7]), (2, ["LeaseLost: gone"]))]
+    sessions: list[dict[str, Any]] = [{"sequence": 3}, {"used": 8}, *({"replies": each} for each in replies)]
+    others = [
+        *(digest_with([replace(ITEM, **change)]) for change in items),
+        *(digest_with(sessions={5: replace(SESSION, **change)}) for change in sessions),
+        *(digest_with(kept=kept) for kept in ({"token": b"\x02"}, {"tokem": b"\x01"}, {})),
+        *(digest_with(counters=counters) for counters in ((8, 4), (7, 5))),
+    ]
+    assert digest_with() not in (*others, digest_with([]), digest_with(sessions={6: SESSION}), digest_with(sessions={}))
 
 
 def test_words_make_no_difference() -> None:
     """The text of a refusal doesn't affect the digest, because it may differ between releases (rule 4)."""
-    sums = [
-        StateDigest([], {5: Session(2, 9, ((2, [f"EncodingError: {words}"]),))}).settle()
-        for words in ("in these words", "in others")
-    ]
-    assert sums[0] == sums[1]
+    reworded = replace(SESSION, replies=((1, [True, 7]), (2, ["LockLost: in other words"])))
+    assert digest_with(sessions={5: reworded}) == digest_with()
 
 
 def test_what_gathers_is_bounded() -> None:
     """However rarely the digest is needed, the number of old rows that are kept for it is limited (rule 2)."""
-    machine = StateMachine(DEFAULT_CODEC)
-    machine.apply(1, cmd.encode(cmd.OpenSession(b"nonce")))
+    machine = opened()
     for number in range(3 * digest.GATHER_ROWS):
-        put = cmd.Put(encode_key(f"key {number}"), encode(number))
-        machine.apply(number + 2, cmd.encode(cmd.Batch(1, number + 1, number, [put])))
+        do(machine, put(f"key {number}", number))
         machine.take_changes()
         assert len(machine._digest._changes) < digest.GATHER_ROWS

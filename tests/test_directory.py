@@ -7,8 +7,9 @@ import logging
 import os
 import sqlite3
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +21,20 @@ from replidict.raft import install_snapshot
 from replidict.security import security_for
 from replidict.storage import directory
 from replidict.storage.offline import inspect
-from tests.clusters import free_addresses, wait_until
+from tests.clusters import Dict, free_addresses, wait_until
 
 PATIENCE = 60
 
 
 @contextmanager
-def umask(mask: int) -> Iterator[None]:
-    before = os.umask(mask)
-    try:
-        yield
-    finally:
-        os.umask(before)
+def leader(path: Path) -> Iterator[tuple[Dict, Callable[[], Dict]]]:
+    """Yield a node whose log is compacted, and a function that opens a second one, which therefore needs a snapshot."""
+    mine, other = free_addresses(2)
+    with ReplicatedDict[Any, Any](path / "a", address=mine, options=Options(log_retain=10)) as d:
+        d.update(dict.fromkeys(range(2000), "x" * 100))
+        for number in range(400):
+            d[number] = number
+        yield d, lambda: ReplicatedDict(path / "b", address=other, join=mine, timeout=PATIENCE)
 
 
 def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -90,25 +93,17 @@ def test_a_lock_without_its_name_is_not_taken(tmp_path: Path, monkeypatch: pytes
             real(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_files_are_private(tmp_path: Path) -> None:
+def test_files_are_private(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Only its user can read a node's files, even if others can read the directory, whose mode doesn't change."""
-    mine, other = free_addresses(2)
-    with umask(0o022):
-        for name in "ab":
-            (tmp_path / name).mkdir(mode=0o755)
-        with ReplicatedDict[Any, Any](tmp_path / "a", address=mine, options=Options(log_retain=10)) as d:
-            d.update(dict.fromkeys(range(2000), "x" * 100))
-            for number in range(400):
-                d[number] = number
-            with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=PATIENCE) as e:
-                wait_until(lambda: len(e) == 2000, "it has the snapshot")
-                d.backup(tmp_path / "backup")
-                ReplicatedDict.restore(tmp_path / "backup", tmp_path / "c")
-                seen = {
-                    path: stat.S_IMODE(path.stat().st_mode)
-                    for path in tmp_path.rglob("*")
-                    if path.is_file() and not path.name.startswith("outgoing")
-                }
+    request.addfinalizer(partial(os.umask, os.umask(0o022)))
+    for name in "ab":
+        (tmp_path / name).mkdir(mode=0o755)
+    with leader(tmp_path) as (d, join), join() as e:
+        wait_until(lambda: len(e) == 2000, "it has the snapshot")
+        d.backup(tmp_path / "backup")
+        ReplicatedDict.restore(tmp_path / "backup", tmp_path / "c")
+        files = [path for path in tmp_path.rglob("*") if path.is_file() and not path.name.startswith("outgoing")]
+        seen = {path: stat.S_IMODE(path.stat().st_mode) for path in files}
     assert {path.name for path in seen} >= {"replidict.db", "replidict.db-wal", "mark", "lock", "backup"}
     assert {path: oct(mode) for path, mode in seen.items() if mode & 0o077} == {}
     assert stat.S_IMODE((tmp_path / "a").stat().st_mode) == 0o755
@@ -138,14 +133,10 @@ def test_a_snapshot_that_cannot_be_written_stops_no_leader(
 ) -> None:
     """A leader that can't write a snapshot for a follower keeps leading, logs the reason, and tries again later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
-    mine, other = free_addresses(2)
-    with ReplicatedDict[Any, Any](tmp_path / "a", address=mine, options=Options(log_retain=10)) as d:
-        d.update(dict.fromkeys(range(2000), "x" * 100))
-        for number in range(400):
-            d[number] = number
+    with leader(tmp_path) as (d, join):
         in_the_way = tmp_path / "a" / "outgoing.snapshot"
         (in_the_way / "something").mkdir(parents=True)
-        with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=PATIENCE) as e:
+        with join() as e:
             wait_until(lambda: "needs a snapshot, which could not be made" in caplog.text, "it is logged")
             d["k"] = 1
             assert d.status().is_leader and len(e) == 0
@@ -182,7 +173,7 @@ def test_certificates_by_relative_paths(tmp_path: Path, monkeypatch: pytest.Monk
     ]
 
 
-def test_the_names_of_new_directories_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_names_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """When a directory is created for a node, its parent is synced, so that the name survives a power failure."""
     synced: list[Path] = []
     monkeypatch.setattr("replidict.storage.directory.sync", synced.append)

@@ -10,6 +10,7 @@ import threading
 from decimal import Decimal, FloatOperation, localcontext
 from functools import cache
 from typing import Any
+from unittest import mock
 from uuid import UUID, SafeUUID
 from zoneinfo import ZoneInfo
 
@@ -21,6 +22,7 @@ from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.decoding import MAX_DEPTH
 from replidict.machine.equality import equal, key_at, place, place_of
+from tests.test_dict import in_threads
 
 _offsets = st.sampled_from([0, 1, 3600, -1800]).map(lambda s: dt.timezone(dt.timedelta(seconds=s)))
 _leaves = st.one_of(
@@ -62,15 +64,9 @@ def test_places_are_those_of_dict(left: Any, right: Any) -> None:
 @example({"a": 1, "b": 2}, {"b": 2, "a": 1})
 def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
     """Encoded values are equal exactly if the values are, with and without the quick comparison."""
-    for quick in (True, False):
-        with pytest.MonkeyPatch.context() as patch:
-            if not quick:
-                patch.setattr("replidict.machine.equality._quick", _never)
-            assert equal(encode(left), encode(right)) is (left == right)
-
-
-def _never(data: bytes) -> Any:
-    raise RecursionError
+    assert equal(encode(left), encode(right)) is (left == right)
+    with mock.patch("replidict.machine.equality._quick", side_effect=RecursionError):
+        assert equal(encode(left), encode(right)) is (left == right)
 
 
 def test_a_trap_of_this_machine_makes_no_difference() -> None:
@@ -129,7 +125,7 @@ def test_depth_is_bounded_by_a_number_alone() -> None:
 
 _SETTINGS = """
 import sys
-from decimal import DefaultContext, InvalidOperation, setcontext, Context
+from decimal import Context, Decimal, setcontext
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
 from replidict.machine.state_machine import StateMachine
@@ -139,8 +135,6 @@ def nest(wrap):
     return value
 puts = [cmd.Put(encode_key(key), encode(0)) for key in
         ("a", b"a", "", b"", 0, None, ("a", 1), (b"a", 1), nest(lambda v: (v,)), nest(lambda v: frozenset([v])))]
-pairs = [(nest(lambda v: [v]), nest(lambda v: [v])[:] ), ([nest(lambda v: (v,))], [nest(lambda v: (v,)), 2])]
-from decimal import Decimal
 old, new = encode({"x": [1, Decimal("sNaN")]}), encode({"x": [1.0, Decimal("sNaN")]})
 both = encode([{"a": 1}, 1]), encode([{b"a": 1}, 1.0])
 deep = encode([nest(lambda v: [v])[0], 1]), encode([nest(lambda v: [v])[0], 1.0])
@@ -212,22 +206,15 @@ with tempfile.TemporaryDirectory() as path, ReplicatedDict(path) as d:
 
 def test_small_stacks_are_enough() -> None:
     """A thread with the smallest possible stack can encode, decode and look up the most deeply nested values."""
-    failed: list[BaseException] = []
 
     def use() -> None:
-        try:
-            for value in (nest(MAX_DEPTH), nest(MAX_DEPTH - 1)):
-                assert place_of(value) == place(encode_key(value))
-            data = encode(nest(MAX_DEPTH))
-            assert equal(data, encode(decode(data)))
-        except Exception as error:  # noqa: BLE001 -- checked in the main thread
-            failed.append(error)
+        for value in (nest(MAX_DEPTH), nest(MAX_DEPTH - 1)):
+            assert place_of(value) == place(encode_key(value))
+        data = encode(nest(MAX_DEPTH))
+        assert equal(data, encode(decode(data)))
 
     before = threading.stack_size((64 if sys.version_info < (3, 15) else 96) * 1024)  # 3.15 reserves a part of it
     try:
-        thread = threading.Thread(target=use)
-        thread.start()
+        in_threads(use)
     finally:
         threading.stack_size(before)
-    thread.join()
-    assert not failed

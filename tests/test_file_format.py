@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,13 +10,23 @@ from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
-from replidict.protocol.peer_messages import Entry
 from replidict.storage import schema, snapshot
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.storage.snapshot import restore
 from replidict.version import LEVEL
-from tests.storage_support import Failing, Rig, format_of, image, raised, rig, verdict, what_inspect_says
+from tests.storage_support import (
+    Failing,
+    Rig,
+    after_a_crash,
+    execute,
+    format_of,
+    image,
+    raised,
+    rig,
+    verdict,
+    what_inspect_says,
+)
 
 TABLES_OF_0_1_0 = {
     "log": "idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, command BLOB NOT NULL, committed INTEGER NOT NULL, "
@@ -30,21 +38,10 @@ TABLES_OF_0_1_0 = {
 }
 
 
-def raise_level(one: Rig) -> list[Entry]:
-    """Append an entry that raises the cluster's level to the log. It is not on disk yet."""
-    entries = [Entry(one.log.last_index + 1, max(1, one.store.term), cmd.encode(cmd.RaiseLevel(2)))]
-    one.store.set_vote(entries[0].term, None)
-    one.log.append(entries)
-    return entries
-
-
 def tables(file: Path) -> dict[str, str]:
     """The declared columns of each table."""
-    with closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True)) as db:
-        rows = db.execute(
-            "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE '\\_%' ESCAPE '\\'"
-        )
-        declared = {name: sql[sql.index("(") + 1 : sql.rindex(")")].replace('"', "") for name, sql in rows}
+    rows = execute(file, "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '_*'")
+    declared = {name: sql[sql.index("(") + 1 : sql.rindex(")")].replace('"', "") for name, sql in rows}
     return {name: " ".join(columns.split()).replace(" ,", ",") for name, columns in declared.items()}
 
 
@@ -65,7 +62,7 @@ def test_the_entry_that_raises_the_level_marks_the_file(tmp_path: Path) -> None:
     with rig(tmp_path, wrap=Failing) as one:
         one.put("k", 1)
         one.wrapped.statements.clear()
-        raise_level(one)
+        one.append_alone(cmd.RaiseLevel(2))
         one.store.commit()
         inside = one.wrapped.statements
         assert inside.count("BEGIN IMMEDIATE") == inside.count("COMMIT") == 1
@@ -75,12 +72,12 @@ def test_the_entry_that_raises_the_level_marks_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("statement", ["CREATE TABLE kept", "PRAGMA user_version", "COMMIT"])
-def test_a_node_that_dies_on_the_way_has_the_old_format_and_no_such_entry(tmp_path: Path, statement: str) -> None:
+def test_an_interrupted_upgrade_changes_nothing(tmp_path: Path, statement: str) -> None:
     """If the upgrade is interrupted at any step, the database still has format 1, and its log ends before the entry."""
     one = Rig(tmp_path, wrap=Failing)
     one.put("k", 1)
     everything = one.everything()
-    raise_level(one)
+    one.append_alone(cmd.RaiseLevel(2))
     one.wrapped.fails = statement
     with pytest.raises(StorageError, match="disk I/O error"):
         one.store.commit()
@@ -101,19 +98,18 @@ def test_the_level_is_there_after_a_restart(tmp_path: Path, flushed: bool) -> No
     one.put("k", 1)
     if flushed:
         one.store.flush()
-    one.crash()
-    with rig(tmp_path) as again:
+    with after_a_crash(one) as again:
         assert again.store.applied.index == (again.log.last_index if flushed else 0)
         assert again.machine.level == 2
         assert again.content() == {"k": 1}
     assert inspect(tmp_path).feature_level == 2
 
 
-def test_the_level_of_an_entry_that_is_cut_off_never_was(tmp_path: Path) -> None:
+def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
     """If another leader's log replaces the entry, the level isn't raised, but the database keeps its new format."""
     with rig(tmp_path) as one:
         one.put("k", 1)
-        (entry,) = raise_level(one)
+        entry = one.append_alone(cmd.RaiseLevel(2))
         one.store.commit()
         one.log.truncate(entry.index)
         one.put("k", 2)
@@ -124,7 +120,7 @@ def test_the_level_of_an_entry_that_is_cut_off_never_was(tmp_path: Path) -> None
         assert again.content() == {"k": 2}
 
 
-def test_a_level_above_ones_own_stops_the_node_in_words(tmp_path: Path) -> None:
+def test_an_unknown_level_stops_the_node() -> None:
     """If a release doesn't know the new level, the error says what to do, and nothing of the entry is applied."""
     machine = StateMachine(DEFAULT_CODEC)
     with pytest.raises(StorageError, match=r"level 4.*this release of replidict knows 3.*Upgrade replidict"):
@@ -138,7 +134,7 @@ def test_tokens_go_on_where_a_recovery_raises_the_level(tmp_path: Path) -> None:
     one = Rig(tmp_path)
     one.put("k", 1)
     one.store.flush()
-    raise_level(one)
+    one.append_alone(cmd.RaiseLevel(2))
     one.store.commit()
     one.crash()
     with survivors(tmp_path, []) as found:
@@ -157,8 +153,7 @@ def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, lar
         assert (format_of(one.file), one.store.format.level) == (3 if large else 2, 2)
         raised(one, 3)
         assert (format_of(one.file), one.store.format.level) == (5 if large else 4, 3)
-        one.store.flush()
-        made = snapshot.create(one.store.uri, tmp_path / "snapshot")
+        made = one.snapshot(tmp_path / "snapshot")
         assert made.format == 4, "no snapshot stores large values apart"
         one.put("l", "y" * 100_000)
         assert format_of(one.file) == 5
@@ -176,7 +171,7 @@ def keep(one: Rig, **rows: bytes | None) -> None:
     one.put("beside", len(rows))
 
 
-def test_rows_of_other_state_go_and_stay_with_the_entries_that_change_them(tmp_path: Path) -> None:
+def test_named_rows_survive_a_restart(tmp_path: Path) -> None:
     """After a restart, a named row has its last value, and removed rows are gone."""
     with rig(tmp_path) as one:
         raised(one)
@@ -212,25 +207,21 @@ def test_a_row_that_is_not_as_it_was_written_is_damage(tmp_path: Path, statement
     with rig(tmp_path / "n") as one:
         raised(one)
         keep(one, a=b"1", b=b"2")
-        one.store.flush()
-        everything = one.everything()
-        made = snapshot.create(one.store.uri, tmp_path / "snapshot")
+        made, everything = one.snapshot(tmp_path / "snapshot"), one.everything()
     path = image(tmp_path / "n", tmp_path / "copy", mark=False)
     for file in (path / FILE_NAME, made.path):
-        with closing(sqlite3.connect(file, isolation_level=None)) as db:
-            db.execute(statement)
+        execute(file, statement)
     assert reason in what_inspect_says(path)
     assert reason in verdict(path, everything)
     with pytest.raises(StorageError, match=reason):
         snapshot.check(made.path)
 
 
-def test_an_entry_that_can_not_be_read_ends_in_words(tmp_path: Path) -> None:
+def test_inspect_names_a_damaged_entry(tmp_path: Path) -> None:
     """If the entry that raises the level is damaged, `inspect` says so, without a traceback."""
     with rig(tmp_path, log_retain=100) as one:
         raised(one).put("k", 1)
-    with closing(sqlite3.connect(tmp_path / FILE_NAME, isolation_level=None)) as db:
-        db.execute("UPDATE log SET command = x'9205A178' WHERE idx = 1")
+    execute(tmp_path / FILE_NAME, "UPDATE log SET command = x'9205A178' WHERE idx = 1")
     assert "entry 1" in what_inspect_says(tmp_path)
 
 
@@ -254,11 +245,9 @@ def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, thei
             target.store.flush()
         for number in range(10):
             source.put("k", number)
-        source.store.flush()
-        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
+        made = source.snapshot(tmp_path / "snapshot")
         assert made.format == theirs
-        target.store.install(f"{made.path.absolute().as_uri()}?mode=ro")
-        target.store.load_into(target.machine)
+        target.install(made)
         assert target.machine.kept == source.machine.kept
         assert target.machine.level == source.machine.level == theirs
         assert format_of(target.file) == max(mine, theirs)
@@ -291,9 +280,7 @@ def test_a_snapshot_of_a_later_format_is_refused_in_words(tmp_path: Path) -> Non
     """A snapshot or backup from a newer release is refused as such, and not reported as damaged."""
     with rig(tmp_path / "source") as source:
         source.put("k", 1)
-        source.store.flush()
-        snapshot.create(source.store.uri, tmp_path / "snapshot")
-    with closing(sqlite3.connect(tmp_path / "snapshot", isolation_level=None)) as db:
-        db.execute(f"PRAGMA user_version = {schema.LATEST + 1}")
+        source.snapshot(tmp_path / "snapshot")
+    execute(tmp_path / "snapshot", f"PRAGMA user_version = {schema.LATEST + 1}")
     with pytest.raises(StorageError, match=r"another release wrote it \(format 6\)"):
         snapshot.check(tmp_path / "snapshot")

@@ -22,8 +22,9 @@ from replidict.machine.state_machine import StateMachine
 from replidict.node import reads
 from replidict.node.reads import keys_in_order, pairs_in_order, within_a_step
 from tests.clusters import Dict
+from tests.storage_support import put
 from tests.test_dict import QUICK
-from tests.test_transactions_machine import do, opened, put
+from tests.test_state_machine import do, holding, opened, perform
 
 
 @pytest.fixture
@@ -56,6 +57,7 @@ _operations = st.one_of(
     st.builds(cmd.DeletePrefix, st.sampled_from(["", "a", "b"])),
     st.builds(lambda key: cmd.Transact([], [cmd.Delete(encode_key(key)), put("a", 1)]), _keys),
 )
+_lists = st.lists(_operations, max_size=8)
 
 
 class _Halfway(dict[Any, Any]):
@@ -71,18 +73,15 @@ class _Halfway(dict[Any, Any]):
         return super().__iter__()
 
 
-@given(st.lists(_operations, max_size=6), st.lists(_operations, max_size=6), st.lists(_operations, max_size=6))
+@given(_lists, _lists, _lists)
 def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
     """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
     An index that the machine dropped meanwhile is not checked, because nobody uses it."""
-    machine = opened()
-    for operation in before:
-        do(machine, operation)
+    machine = holding(*before)
     index = machine.key_index = KeyIndex()
     early, late = meanwhile[:3], meanwhile[3:]
-    for operation in early:
-        do(machine, operation)
-    index.fill(_Halfway(machine.copy(), lambda: [do(machine, operation) for operation in late]))
+    perform(machine, *early)
+    index.fill(_Halfway(machine.copy(), lambda: perform(machine, *late)))
     if machine.key_index is index:
         assert indexed(machine) == held(machine)
     for operation in after:
@@ -91,26 +90,18 @@ def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: lis
             assert indexed(machine) == held(machine)
 
 
-@given(
-    st.lists(_operations, max_size=8),
-    st.lists(_operations, max_size=8),
-    st.lists(_operations, max_size=8),
-    st.booleans(),
-)
+@given(_lists, _lists, _lists, st.booleans())
 def test_a_large_map_is_read_while_it_changes(
     before: list[Any], meanwhile: list[Any], late: list[Any], backwards: bool
 ) -> None:
     """Readers of a map that is too large to copy see its state at one moment, even if operations are applied between
     any two keys that they read."""
-    machine = opened()
-    for operation in before:
-        do(machine, operation)
+    machine = holding(*before)
     expected = [(key, item) for key, item in machine.copy().items()]
     with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
         moment = machine.copy()
     assert isinstance(moment, key_map.Moment)
-    for operation in meanwhile:
-        do(machine, operation)
+    perform(machine, *meanwhile)
     found = []
     with mock.patch.object(key_map, "PART", 1):
         for pair in reversed(moment.items()) if backwards else moment.items():
@@ -122,7 +113,7 @@ def test_a_large_map_is_read_while_it_changes(
     assert all(moment.get(key) == item for key, item in expected)
     del moment
     do(machine, put("last", 1))
-    assert not machine._moments, "nothing is kept for who reads no more"
+    assert not machine._moments, "nothing is kept once the reader is gone"
 
 
 def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,9 +123,7 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
         def copy(self) -> dict[Any, Any]:
             raise AssertionError("it was copied")
 
-    machine = opened()
-    for key in "bca":
-        do(machine, put(key, 1))
+    machine = holding(*(put(key, 1) for key in "bca"))
     machine.items = machine.readable = Large(machine.items)
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 2)
     assert [*machine.copy()] == [key for key, _ in machine.pairs()] == ["b", "c", "a"]
@@ -145,9 +134,7 @@ def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
     """While a command with several keys is being applied, counting or scanning the keys of a large dict waits until it
     is done. Neither reads the whole dict."""
-    machine = opened()
-    for key in "abc":
-        do(machine, put(key, 1))
+    machine = holding(*(put(key, 1) for key in "abc"))
     pairs_in_order(machine, "", None, 1)  # builds the index
     machine.revision += 1
     at_rest = machine._cover({"a": None})
@@ -156,9 +143,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
         machine.items.pop("a", None)
         machine.readable, machine.settled = at_rest, machine.revision
 
-    def copied(*_: object) -> Any:
-        raise AssertionError("it was copied")
-
+    copied = mock.Mock(side_effect=AssertionError("it was copied"))
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
     monkeypatch.setattr(key_map, "pause", finish)
     monkeypatch.setattr(reads, "pause", finish)
@@ -203,8 +188,7 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
 
     told = []
     for indexed_first in (False, True):
-        machine = opened()
-        do(machine, cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
+        machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
         if indexed_first:
             pairs_in_order(machine, "", None, 1)
             machine.items = machine.readable = Large(machine.items)
@@ -223,8 +207,7 @@ def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
             seen.append(([key for key in ("a1", "a2", "b", 1) if machine.find(key)], [*machine.readable.copy()]))
             return super().pop(key)
 
-    machine = opened()
-    do(machine, cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", 1, "a2")]))
+    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", 1, "a2")]))
     machine.items = machine.readable = Watched(machine.items)
     assert do(machine, cmd.DeletePrefix("a")) == 2
     assert seen == [(["b", 1], ["b", 1])] * 2
@@ -238,7 +221,7 @@ def test_a_snapshot_ends_the_index() -> None:
     assert machine.key_index is None and machine.settled == machine.revision == 5
 
 
-def test_it_is_not_made_unasked(d: Dict) -> None:
+def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
     """Writes and plain reads create no index. The first scan does, and later ones use it."""
     d.update({"a": 1, "b": 2})
     assert list(d) == ["a", "b"] and d._machine.key_index is None

@@ -13,11 +13,24 @@ import pytest
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
+from replidict.protocol.peer_messages import Entry
 from replidict.storage import database, large_values, log, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
-from replidict.storage.scrubber import Scrubber
-from tests.storage_support import Rig, encode, flip, format_of, image, put, raised, rig, verdict, what_inspect_says
+from tests.storage_support import (
+    Rig,
+    encode,
+    execute,
+    flip,
+    format_of,
+    image,
+    put,
+    raised,
+    rig,
+    verdict,
+    what_inspect_says,
+)
+from tests.test_scrubber import Scrubbing
 
 LARGE = large_values.LARGE_BYTES
 RNG = random.Random(7)
@@ -56,9 +69,9 @@ def odd(one: Rig) -> list[Any]:
 
 
 def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
-    """Whether a restarted node has the same state. Its log may have been compacted, and more of it may be applied."""
+    """Whether a restarted node has the same state. Its log may have been compacted."""
     *_, entries = found
-    return bool(entries == expected[-1][len(expected[-1]) - len(entries) :] and found[2:6] == expected[2:6])
+    return bool(entries == expected[-1][len(expected[-1]) - len(entries) :] and found[:-1] == expected[:-1])
 
 
 # -- writing --------------------------------------------------------------------------------------------------------
@@ -77,21 +90,13 @@ def test_every_value_of_a_command_is_known() -> None:
         cmd.Update([(b"k", b"6"), (b"l", b"7")]), inner, cmd.Expiring(cmd.Add(b"k", b"a"), 1, None),
         cmd.Fenced("n", 1, cmd.Expiring(cmd.Put(b"k", b"b"), 1, None)), cmd.Fenced("n", 1, inner),
     ]  # fmt: skip
-    without: list[cmd.Operation] = [
-        cmd.Delete(b"k"),
-        cmd.PopItem(),
-        cmd.Take(b"k"),
-        cmd.Expire(b"k", 1),
-    ]
+    without: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
     sums: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
     found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *sums, *others])))
     assert found == b"12345cd67890ab890"
     assert list(large_values.values(cmd.NoOp())) == []
-    storing = {
-        kind
-        for kind in get_args(cmd.Operation)
-        if {"value", "items", "operation", "writes"} & set(kind.__annotations__)
-    }
+    fields = {"value", "items", "operation", "writes"}
+    storing = {kind for kind in get_args(cmd.Operation) if fields & set(kind.__annotations__)}
     assert storing == {type(each) for each in (*writes, *others)}, "a new operation that stores something?"
     sums += [
         cmd.Transact([], [cmd.Delete(b"k"), cmd.Increment(b"k", b"1", b"1")]),
@@ -168,7 +173,7 @@ def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_whatever_happens_the_file_has_what_it_should(
+def test_the_file_has_exactly_the_rows_that_are_needed(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     """After writes of all kinds and sizes, truncated logs, compaction, snapshots and crashes, each restart finds the
@@ -195,6 +200,7 @@ def test_whatever_happens_the_file_has_what_it_should(
         return rng.choice([
             cmd.Put(key, value), cmd.Put(key, value), cmd.Add(key, value), cmd.SetDefault(key, value),
             cmd.CompareAndSet(key, other, value), cmd.Delete(key), cmd.PopItem(),
+            cmd.DeletePrefix(rng.choice("abcdefgh")),
             cmd.Update([pair() for _ in range(rng.randrange(4))]),
             cmd.Transact([], [cmd.Put(key, value), cmd.Delete(key), cmd.Put(key, other)]),
             cmd.Clear() if rng.random() < 0.2 else cmd.Put(key, value),
@@ -204,14 +210,11 @@ def test_whatever_happens_the_file_has_what_it_should(
         what = rng.random()
         if what < 0.05:
             before = one.everything()
-            if rng.random() < 0.5:
-                one.crash()
-            else:
-                one.close()
+            rng.choice((one.crash, one.close))()
             one, crashes = Rig(tmp_path / "n", log_retain=retain), crashes + 1
-            assert one.everything()[:2] == before[:2] and same(one.everything(), before), step
+            assert same(one.everything(), before), step
         elif what < 0.1:
-            entries = one.append(operation(), operation(), term=max(1, one.store.term))
+            entries = one.append(operation(), operation())
             one.store.commit()
             one.log.truncate(entries[-1].index)
             one._sequence -= 1
@@ -220,15 +223,12 @@ def test_whatever_happens_the_file_has_what_it_should(
                 one._session = one._sequence = 0
             one.store.commit()
         elif what < 0.13:
-            one.store.flush()
-            made = snapshot.create(one.store.uri, tmp_path / "snapshot")
-            one.perform(operation(), term=max(1, one.store.term))
-            one.store.install(f"{made.path.absolute().as_uri()}?mode=ro")
-            one.store.load_into(one.machine)
-            one._session = one._sequence = 0
+            made = one.snapshot(tmp_path / "snapshot")
+            one.perform(operation())
+            one.install(made)
             installed += 1
         else:
-            one.perform(*(operation() for _ in range(rng.randint(1, 3))), term=max(1, one.store.term))
+            one.perform(*(operation() for _ in range(rng.randint(1, 3))))
         assert not odd(one), step
     assert crashes and installed
     one.store.flush()
@@ -267,12 +267,10 @@ def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(large_values, "LARGE_BYTES", LARGE)
     with rig(tmp_path / "to") as other:
         fill(other)
-        other.store.install(f"{first.path.absolute().as_uri()}?mode=ro")
-        other.store.load_into(other.machine)
+        other.install(first)
         assert other.content() == expected and not odd(other)
         assert count(other.connection, "large_value") == 0, "they are copied into their rows"
-        other._session = other._sequence = 0
-        other.perform(put("k1", noise(LARGE * 2)), term=max(1, other.store.term))
+        other.perform(put("k1", noise(LARGE * 2)))
         other.store.flush()
         assert count(other.connection, "large_state") == 1 and not odd(other)
 
@@ -283,9 +281,7 @@ def test_inspect_shows_whole_entries(tmp_path: Path) -> None:
         fill(one)
         expected = one.everything()[-1][-5:]
     found = inspect(tmp_path, last=5)
-    assert [(each.index, each.term, each.command) for each in found.entries] == [
-        (each.index, each.term, each.command) for each in expected
-    ]
+    assert [Entry(each.index, each.term, each.command) for each in found.entries] == expected
     assert found.damage is None
 
 
@@ -327,12 +323,10 @@ def test_a_damaged_index_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path:
     """A node does not start if the index of `large_state` is damaged, because it determines which values are still
     needed."""
     path = image(filled[0], tmp_path / "copy", mark=False)
-    with closing(sqlite3.connect(path / FILE_NAME)) as db:
-        db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        find = "SELECT rootpage FROM sqlite_master WHERE type = 'index' AND tbl_name = 'large_state'"
-        (page,) = db.execute(find).fetchone()
-        (size,) = db.execute("PRAGMA page_size").fetchone()
-    flip(path / FILE_NAME, page * size - 1, 0)  # the end of the first entry
+    execute(path / FILE_NAME, "PRAGMA wal_checkpoint(TRUNCATE)")
+    find = "SELECT rootpage * page_size FROM sqlite_master, pragma_page_size WHERE name GLOB '*index_large_state*'"
+    ((end_of_page,),) = execute(path / FILE_NAME, find)
+    flip(path / FILE_NAME, end_of_page - 1, 0)  # the end of the first entry
     assert "index" in what_inspect_says(path) and "index" in verdict(path, filled[1])
 
 
@@ -341,8 +335,7 @@ def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, st
     """A large value that was changed, moved or lost is detected when the node starts, by `inspect`, by the scrubber,
     and when a snapshot is created."""
     path = image(filled[0], tmp_path / "copy", mark=False)
-    with closing(sqlite3.connect(path / FILE_NAME, isolation_level=None)) as db:
-        db.execute(statement)
+    execute(path / FILE_NAME, statement)
     assert reason in what_inspect_says(path)
     assert reason in verdict(path, filled[1])
     if "state" in reason:
@@ -351,12 +344,6 @@ def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, st
     path = image(filled[0], tmp_path / "running", mark=False)
     one = Rig(path, log_retain=3)
     one.connection.execute(statement)
-    now = 0.0
-    with (
-        closing(Scrubber(one.store, one.machine, path, 1 << 30, lambda: now)) as scrub,
-        pytest.raises(StorageError, match=reason),
-    ):
-        while scrub.passes < 2:
-            now = scrub.next_deadline()
-            scrub.step()
+    with closing(Scrubbing(one)) as scrub, pytest.raises(StorageError, match=reason):
+        scrub.whole_pass()
     one.crash()

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.queues import UNSEEN, key_of
+from tests.storage_support import put
 from tests.test_coordination import Log
 
 PREFIX = "jobs/"
@@ -54,9 +55,7 @@ class Model:
             self.settle()
             if self.holder(request) is None and not wait:
                 self.line.pop()
-                self.ends[lease] = self.now + TTL
                 return False
-        self.ends[lease] = self.now + TTL
         return None if request in dict(self.line) else True
 
     def end(self, request: int, rest: int | None) -> bool | None:
@@ -135,20 +134,18 @@ def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
     for kind, *given_ in steps:
         assert _answer(log, kind, given_) == getattr(model, kind)(*given_), (kind, given_)
         queues = log.machine.coordination.queues
-        there = {
-            job.number: {"request": job.request, "attempts": job.attempts, "lease": job.lease}
-            for job in queues.jobs.values()
-        }
-        assert there == {n: {k: job[k] for k in ("request", "attempts", "lease")} for n, job in model.jobs.items()}
+        there = {job.number: (job.request, job.attempts, job.lease) for job in queues.jobs.values()}
+        assert there == {n: (job["request"], job["attempts"], job["lease"]) for n, job in model.jobs.items()}
         assert [*queues.waiting] == [request for request, _ in model.line]
         assert queues.count(PREFIX) == len(model.jobs) == len(log.map)
 
 
 def _answer(log: Log, kind: str, given_: list[Any]) -> object:
     arguments: Any = (kind, *given_)
+    result: cmd.Result = None
     match arguments:
         case "put", priority, rest:
-            return log.perform(cmd.PutJob(PREFIX, encode(0), priority, rest))
+            result = log.perform(cmd.PutJob(PREFIX, encode(0), priority, rest))
         case "take", request, lease, wait:
             result = log.perform(cmd.TakeJob(PREFIX, request, lease, wait))
         case "back", request, rest:
@@ -161,13 +158,10 @@ def _answer(log: Log, kind: str, given_: list[Any]) -> object:
             result = log.perform(cmd.Delete(encode_key(key_of(PREFIX, number))))
         case "lease", lease, opens:
             log.perform(cmd.OpenLease(lease, TTL) if opens else cmd.EndLeases([lease]))
-            return None
         case "tick", milliseconds:
             log.tick(log.machine.coordination.clock.now + milliseconds)
-            return None
         case _:
             log.reload()
-            return None
     return result.partition(":")[0] if isinstance(result, str) else result
 
 
@@ -184,7 +178,7 @@ def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:
     log.perform(cmd.DeletePrefix("s/"))
     log.reload()
     assert append(keep=3) == 7 and [*log.map] == [key_of("s/", 7)]
-    log.perform(cmd.Put(encode_key(key_of("s/", 8)), encode("by hand")))
+    log.perform(put(key_of("s/", 8), "by hand"))
     assert append() == 9 and log.map[key_of("s/", 8)] == "by hand"
 
 
@@ -194,7 +188,7 @@ def test_gaps_between_imported_entries_do_not_count() -> None:
     for numbers, kept in (([7, 2**20], 3), ([10**14 + 10**6 * n for n in range(150)], 151)):
         log = Log()
         for number in numbers:
-            log.perform(cmd.Put(encode_key(key_of("p/", number)), encode(number)))
+            log.perform(put(key_of("p/", number), number))
         log.perform(cmd.AdoptEntries("p/", False))
         assert log.perform(cmd.Append("p/", encode("new"), 3)) == numbers[-1] + 1
         assert len(log.map) == kept
@@ -207,10 +201,10 @@ def test_only_keys_that_are_new_since_a_revision_are_searched() -> None:
     """If no key had the prefix at a certain revision, all later entries are still found, whatever else has changed."""
     log = Log()
     for key in ("a", "b", "c"):
-        log.perform(cmd.Put(encode_key(key), encode(0)))
+        log.perform(put(key, 0))
     seen = log.machine.revision
     for key in (key_of("p/", 1), "b", key_of("p/", 2), "c", "d"):
-        log.perform(cmd.Put(encode_key(key), encode(0)))
+        log.perform(put(key, 0))
     log.perform(cmd.AdoptEntries("p/", True, seen))
     assert log.machine.coordination.queues.count("p/") == 2
     log.perform(cmd.AdoptEntries("q/", True, log.machine.revision))
@@ -222,12 +216,12 @@ def test_entries_that_were_imported_are_taken_over() -> None:
     for kind in ("stream", "queue"):
         log = Log()
         for number in (7, 12):
-            log.perform(cmd.Put(encode_key(key_of("p/", number)), encode(number)))
+            log.perform(put(key_of("p/", number), number))
         for other in ("p/other", "p/1766592000000000"):
-            log.perform(cmd.Put(encode_key(other), encode(0)))
+            log.perform(put(other, 0))
         if kind == "stream":
             assert log.perform(cmd.AdoptEntries("p/", False)) is True
-            log.perform(cmd.Put(encode_key("p/9999999999999999"), encode(0)))
+            log.perform(put("p/9999999999999999", 0))
             assert log.perform(cmd.Append("p/", encode(0), None)) == 13
             assert log.perform(cmd.Append("p/", encode(0), 3)) == 14 and key_of("p/", 7) not in log.map
         else:

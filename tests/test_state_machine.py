@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import sys
-import tempfile
 from collections.abc import Hashable, Sequence
 from decimal import Decimal
 from itertools import chain
-from pathlib import Path
+from random import Random
 from types import FrameType
 from typing import Any
 from unittest import mock
@@ -28,17 +27,15 @@ from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import log as compaction
 from replidict.storage import state_table
-from tests.storage_support import Rig
+from tests.storage_support import Rig, in_memory, put
 
 NONCE = b"n" * 16
-IN_MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
-"""Where to make hundreds of small files that need not outlive the test: in memory, if possible."""
 
 
-def opened(outcomes: int = 1) -> StateMachine:
+def opened(sessions: int = 1) -> StateMachine:
     """Return a state machine with this many sessions. Their ids are 1, 2, ..."""
     machine = StateMachine(DEFAULT_CODEC)
-    for index in range(1, outcomes + 1):
+    for index in range(1, sessions + 1):
         machine.apply(index, cmd.encode(cmd.OpenSession(NONCE)))
     return machine
 
@@ -58,8 +55,39 @@ def results(machine: StateMachine, command: bytes) -> list[cmd.Result] | Refusal
     return outcome.results
 
 
-def put(key: Any, value: Any) -> cmd.Put:
-    return cmd.Put(encode_key(key), encode(value))
+def do(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
+    """Apply one operation, and return its result."""
+    return perform(machine, operation)[0]
+
+
+def perform(machine: StateMachine, *operations: cmd.Operation) -> list[cmd.Result]:
+    """Apply the next batch of the first session, and return its results."""
+    last = machine.sessions[1].sequence
+    found = results(machine, batch(last + 1, *operations, acknowledged=last))
+    assert isinstance(found, list)
+    return found
+
+
+def holding(*operations: cmd.Operation) -> StateMachine:
+    """Return a state machine that has applied these operations as its first batch."""
+    machine = opened()
+    perform(machine, *operations)
+    return machine
+
+
+def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
+    """Return a new machine with the state of `machine`. With `order`, sessions and named rows are shuffled first."""
+    again = StateMachine(DEFAULT_CODEC)
+    rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
+    sessions, kept = list(machine.sessions.items()), list(machine.kept.items())
+    if order is not None:
+        order.shuffle(sessions)
+        order.shuffle(kept)
+    again.load(
+        rows, sessions, index=machine.applied_index, revision=machine.revision,
+        next_position=machine.next_position, kept=kept,
+    )  # fmt: skip
+    return again
 
 
 def everything(machine: StateMachine) -> tuple[Any, ...]:
@@ -93,10 +121,10 @@ def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]
     operations one by one."""
     together, alone = opened(), opened()
     alone._put_all = lambda operations: None  # type: ignore[method-assign]  # of this machine only
-    for sequence, operations in enumerate(batches, 1):
-        found = results(together, batch(sequence, *operations, acknowledged=sequence - 1))
+    for operations in batches:
+        found = perform(together, *operations)
         with mock.patch.object(state_machine, "transact_all", return_value=None):
-            assert found == results(alone, batch(sequence, *operations, acknowledged=sequence - 1))
+            assert found == perform(alone, *operations)
         assert [*chain(*together.take_told())] == [*chain(*alone.take_told())]
         assert together.take_changes().rows == alone.take_changes().rows
         assert (together.items, together.revision, together.plain) == (alone.items, alone.revision, alone.plain)
@@ -174,9 +202,8 @@ def _histories(draw: st.DrawFn) -> list[bytes]:
         session = draw(st.integers(1, 3))
         sequences[session] += 1
         operations = draw(st.lists(_operations, min_size=1, max_size=4))
-        history.append(
-            batch(sequences[session], *operations, session=session, acknowledged=max(0, sequences[session] - 3))
-        )
+        sequence = sequences[session]
+        history.append(batch(sequence, *operations, session=session, acknowledged=max(0, sequence - 3)))
         if draw(st.integers(0, 4)) == 0:
             history.append(history[-1])
     return history
@@ -193,10 +220,9 @@ def replay(history: Sequence[bytes], machine: StateMachine | None = None) -> Sta
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_a_command_or_the_end(data: bytes) -> None:
+def test_any_bytes_are_a_command_or_stop_the_node(data: bytes) -> None:
     """Bytes that are no command change nothing, and raise `StorageError`, which stops the node."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1)))
+    machine = holding(put("a", 1))
     before = content(machine)
     try:
         outcome = apply_next(machine, data)
@@ -251,8 +277,7 @@ _BAD_KEYS = [
 def test_malformed_keys(key: bytes) -> None:
     """An operation on a malformed key returns an error message, changes nothing, and does not affect the rest of its
     batch."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1)))
+    machine = holding(put("a", 1))
     before = content(machine)
     value = encode(1)
     operations: list[cmd.Operation] = [
@@ -260,35 +285,18 @@ def test_malformed_keys(key: bytes) -> None:
         cmd.Update([(encode_key("b"), value), (key, value)]), cmd.CompareAndSet(key, value, value),
         cmd.Replace(key, value, 1), cmd.Remove(key, 1),
     ]  # fmt: skip
-    found = results(machine, batch(2, *operations))
-    assert isinstance(found, list)
-    assert all(isinstance(each, str) and each for each in found)
+    assert all(isinstance(each, str) and each for each in perform(machine, *operations))
     assert content(machine) == before
-    assert results(machine, batch(3, cmd.Put(key, value), put("c", 3), cmd.Delete(key)))[1] == 2  # type: ignore[index]
+    assert perform(machine, cmd.Put(key, value), put("c", 3), cmd.Delete(key))[1] == 2
 
 
 @pytest.mark.parametrize("value", [b"", b"\xc1", b"\xc7\x00\x7f"])
 def test_malformed_expected_value(value: bytes) -> None:
     """A comparison with a malformed value returns an error message, and changes nothing."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1)))
+    machine = holding(put("a", 1))
     before = content(machine)
-    (found,) = results(machine, batch(2, cmd.CompareAndSet(encode_key("a"), value, encode(2))))  # type: ignore[misc]
-    assert isinstance(found, str)
+    assert isinstance(do(machine, cmd.CompareAndSet(encode_key("a"), value, encode(2))), str)
     assert content(machine) == before
-
-
-class _Raising:
-    """A program's codec that has a bug."""
-
-    def __init__(self, error: Exception) -> None:
-        self._error = error
-
-    def encode(self, value: Any, /) -> bytes:
-        return encode(value)
-
-    def decode(self, data: bytes, /) -> Any:
-        raise self._error
 
 
 class _NeverEqual:
@@ -300,21 +308,13 @@ class _NeverEqual:
     __hash__ = None  # type: ignore[assignment]
 
 
-class _Odd(_Raising):
-    def __init__(self) -> None:
-        pass
-
-    def decode(self, data: bytes, /) -> Any:
-        return _NeverEqual()
-
-
 @pytest.mark.parametrize(
-    "codec", [_Raising(ValueError("mine")), _Raising(RecursionError("mine")), _Raising(MemoryError("mine")), _Odd()]
+    "effect", [ValueError("mine"), RecursionError("mine"), MemoryError("mine"), lambda data: _NeverEqual()]
 )
-def test_a_codec_that_raises(codec: Any) -> None:
+def test_a_codec_that_raises(effect: Any) -> None:
     """If a program's codec, or the `==` of its values, raises an error, this may happen on this machine only. So the
     node stops before the operation has changed anything, and its state does not differ from that of the others."""
-    machine = StateMachine(codec)
+    machine = StateMachine(mock.Mock(decode=mock.Mock(side_effect=effect)))
     apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
     results(machine, batch(1, put("a", 1)))
     before = content(machine)
@@ -337,8 +337,7 @@ def test_a_codec_that_raises(codec: Any) -> None:
 def test_what_only_this_machine_raises(error: type[Exception], where: str, operation: cmd.Operation) -> None:
     """An error of any type that the bytes did not cause stops the node, because the others apply the operation. Here,
     the program's trace function raises it."""
-    machine = opened()
-    results(machine, batch(1, cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1)))
+    machine = holding(cmd.Put(encode_key("a"), encode(dt.datetime(2024, 1, 1))), put("n", 1))
 
     def trace(frame: FrameType, event: str, argument: object) -> None:
         if frame.f_code.co_name == where and "machine" in frame.f_code.co_filename:
@@ -457,13 +456,10 @@ def test_each_change_has_a_revision_and_a_row() -> None:
     machine = opened()
     machine.take_changes()
     a, b, one, two = encode_key("a"), encode_key("b"), encode(1), encode(2)
-    found = results(
-        machine,
-        batch(
-            1, cmd.Put(a, one), cmd.Add(a, two), cmd.SetDefault(a, two), cmd.CompareAndSet(a, two, one),
-            cmd.Replace(a, two, 9), cmd.Delete(b), cmd.Pop(b), cmd.CompareAndSet(a, one, two), cmd.Replace(a, one, 2),
-            cmd.Update([(b, one), (a, two)]), cmd.Pop(a), cmd.PopItem(), cmd.PopItem(), cmd.Clear(),
-        ),
+    found = perform(
+        machine, cmd.Put(a, one), cmd.Add(a, two), cmd.SetDefault(a, two), cmd.CompareAndSet(a, two, one),
+        cmd.Replace(a, two, 9), cmd.Delete(b), cmd.Pop(b), cmd.CompareAndSet(a, one, two), cmd.Replace(a, one, 2),
+        cmd.Update([(b, one), (a, two)]), cmd.Pop(a), cmd.PopItem(), cmd.PopItem(), cmd.Clear(),
     )  # fmt: skip
     assert found == [1, False, one, False, False, False, None, True, True, 4, two, [b, one], None, 0]
     changes = machine.take_changes()
@@ -488,22 +484,13 @@ def test_remove_only_what_was_seen() -> None:
     """`Remove` removes a key only if it still has the given revision, and, with `last`, only if it is still the last
     key."""
     machine = opened()
-    a, b = encode_key("a"), encode_key("b")
-    assert results(machine, batch(1, cmd.Remove(a, 0), cmd.Remove(a, 0, True), put("a", 1), put("b", 2))) == [
-        None, None, 1, 2,
-    ]  # fmt: skip
-    found = results(
-        machine, batch(2, cmd.Remove(a, 0), cmd.Remove(a, 2), cmd.Remove(a, 1, True), cmd.Remove(b, 1, True))
-    )
+    a, b, c = map(encode_key, "abc")
+    assert perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 0, True), put("a", 1), put("b", 2)) == [None, None, 1, 2]
+    found = perform(machine, cmd.Remove(a, 0), cmd.Remove(a, 2), cmd.Remove(a, 1, True), cmd.Remove(b, 1, True))
     assert found == [False] * 4 and machine.revision == 2
-    assert results(machine, batch(3, cmd.Remove(encode_key("c"), 0, True), cmd.Remove(encode_key("c"), 0))) == [
-        False,
-        None,
-    ]
-    assert results(machine, batch(4, cmd.Remove(b, 2, True), put("c", 3), cmd.Remove(a, 1))) == [True, 4, True]
+    assert perform(machine, cmd.Remove(c, 0, True), cmd.Remove(c, 0)) == [False, None]
+    assert perform(machine, cmd.Remove(b, 2, True), put("c", 3), cmd.Remove(a, 1)) == [True, 4, True]
     assert list(machine.items) == ["c"] and machine.revision == 5
-    assert results(machine, batch(4, cmd.Remove(b, 2, True), put("c", 3), cmd.Remove(a, 1))) == [True, 4, True]
-    assert machine.revision == 5
 
 
 def test_a_key_that_cannot_be_decoded_is_named() -> None:
@@ -528,8 +515,7 @@ def test_clear_is_one_change_and_makes_earlier_rows_void() -> None:
 
 def test_many_keys_are_seen_at_once() -> None:
     """While a command stores several keys one by one, readers already see all of them."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1), put("x", 1)))
+    machine = holding(put("a", 1), put("x", 1))
     seen: list[tuple[list[Hashable], list[int], int]] = []
 
     class Watched(dict[Hashable, Item]):
@@ -555,9 +541,7 @@ def test_many_keys_are_seen_at_once() -> None:
 
 def test_hidden_keys_go_in_one_step() -> None:
     """While a `Tick` removes hidden keys one by one, readers see none of them, and the right number of keys."""
-    machine = opened()
-    expiring = [cmd.Expiring(put(key, 1), 5, None) for key in "ab"]
-    results(machine, batch(1, put("x", 1), *expiring))
+    machine = holding(put("x", 1), *(cmd.Expiring(put(key, 1), 5, None) for key in "ab"))
     seen: list[tuple[list[Hashable], int]] = []
 
     class Watched(dict[Hashable, Item]):
@@ -575,21 +559,19 @@ def test_hidden_keys_go_in_one_step() -> None:
     assert machine.readable is machine.items
 
 
-def test_a_moment_is_one_though_keys_let_others_run() -> None:
+def test_a_copy_is_repeated_if_the_map_changes_meanwhile() -> None:
     """If the map changes while it is copied, because comparing keys runs Python code, the copy is thrown away and made
     again."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1), put("b", 1)))
-    changes = iter([batch(2, put("a", 2)), batch(3, cmd.Delete(encode_key("b")), put("c", 3))])
+    machine = holding(put("a", 1), put("b", 1))
+    changes: list[list[cmd.Operation]] = [[put("a", 2)], [cmd.Delete(encode_key("b")), put("c", 3)]]
 
     class Slow(dict[Hashable, Item]):
         """A dict that changes when half of it has been copied."""
 
         def copy(self) -> dict[Hashable, Item]:
             copied = dict(list(self.items())[:1])
-            for change in changes:
-                results(machine, change)
-                break
+            if changes:
+                perform(machine, *changes.pop(0))
             copied.update(list(self.items())[1:])
             return copied
 
@@ -597,18 +579,10 @@ def test_a_moment_is_one_though_keys_let_others_run() -> None:
     assert {key: item.revision for key, item in machine.copy().items()} == {"a": 3, "c": 5}
 
 
-def test_a_moment_ends_where_the_stack_does() -> None:
+def test_a_copy_is_not_repeated_after_a_recursion_error() -> None:
     """If there is not enough stack to copy the map, `RecursionError` is raised, instead of trying for ever."""
-    machine = opened()
-    results(machine, batch(1, put("a", 1)))
-
-    class Deep(dict[Hashable, Item]):
-        """A dict that can't be copied."""
-
-        def copy(self) -> dict[Hashable, Item]:
-            raise RecursionError
-
-    machine.items = machine.readable = Deep(machine.items)
+    machine = holding(put("a", 1))
+    machine.readable = mock.Mock(copy=mock.Mock(side_effect=RecursionError))
     with pytest.raises(RecursionError):
         machine.copy()
 
@@ -634,21 +608,20 @@ _steps = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3), _ends), max_si
 def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[Any], gather_entries: int) -> None:
     """The state table and the rest of the log give the same state as the whole log, whenever the table is updated and
     the node crashes or restarts."""
-    with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory(dir=IN_MEMORY) as directory:
+    with pytest.MonkeyPatch.context() as patch, in_memory() as directory:
         patch.setattr(state_table, "GATHER_ENTRIES", gather_entries)
         patch.setattr(compaction, "COMPACT_STEP", 3)
-        disk = Disk(Path(directory))
+        disk = Disk(directory)
         disk.store.set_vote(1, None)
         for appended, unapplied, end in [*steps, (len(history), 0, Disk.close)]:
             last = disk.log.last_index
             if commands := history[last:][:appended]:
                 disk.log.append([Entry(index, 1, command) for index, command in enumerate(commands, last + 1)])
-            disk.store.commit()
-            disk.apply(disk.log.entries_from(disk.machine.applied_index + 1, 1 << 30)[: -unapplied or None])
+            disk.commit(disk.log.entries_from(disk.machine.applied_index + 1, 1 << 30)[: -unapplied or None])
             disk.store.update_table()
             if end is not None:
                 end(disk)
-                disk = Disk(Path(directory))
+                disk = Disk(directory)
             assert everything(disk.machine) == everything(replay(history[: disk.machine.applied_index]))
         disk.close()
         assert disk.machine.applied_index == len(history)

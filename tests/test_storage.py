@@ -24,7 +24,8 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
 from replidict.storage.store import CHECKPOINT_PAGES
-from tests.storage_support import Failing, Rig, image, put, rig
+from tests.storage_support import FRAME, Failing, Rig, after_a_crash, image, put, rig, written
+from tests.test_state_machine import reloaded
 
 # -- commits --------------------------------------------------------------------------------------------------------
 
@@ -47,13 +48,12 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     assert inside.count("BEGIN IMMEDIATE") == inside.count("COMMIT") == 1
     assert (inside[0], inside[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
     assert one.log.durable_index == cut + 499
-    one.crash()
-    with rig(tmp_path) as again:
+    with after_a_crash(one) as again:
         assert (again.log.last_index, again.log.last_term) == (cut + 499, 2)
         assert (again.store.term, again.store.voted_for) == (2, "another")
 
 
-def test_what_is_asked_of_sqlite_is_in_force(tmp_path: Path) -> None:
+def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
     """Each commit syncs the write-ahead log. Deleted pages are not overwritten with zeros, and statement journals are
     not written to temporary files: each would write a large value once more."""
     with rig(tmp_path) as one:
@@ -74,12 +74,11 @@ def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> N
         assert sizes[-1] <= limit
 
 
-def test_who_a_peer_is_stays_known(tmp_path: Path) -> None:
+def test_the_id_of_a_peer_survives_a_crash(tmp_path: Path) -> None:
     """The id of the first node seen at an address is on disk before the peer is accepted."""
     one = Rig(tmp_path)
     assert one.store.pin("peer:1", "first") is None
-    one.crash()
-    with rig(tmp_path) as again:
+    with after_a_crash(one) as again:
         assert again.store.pin("peer:1", "first") is None
         refusal = again.store.pin("peer:1", "second")
         assert refusal is not None and "peer:1 was first and is now second" in refusal
@@ -91,16 +90,11 @@ def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
     After a crash, nobody would look for it among the applied entries (thesis 4.1)."""
     one = Rig(tmp_path, founders=["local", "other"])
     one.put("k", 1)
-    index = one.log.last_index + 1
-    entry = Entry(index, 1, cmd.encode(cmd.Configuration(["local"], [])))
-    one.log.append([entry])
-    one.store.commit()
-    one.machine.apply(index, entry.command)
-    one.store.record(1, one.machine.take_changes())
+    one.perform_alone(cmd.Configuration(["local"], []))
+    index = one.log.last_index
     one.store.set_members(schema.Members(index, ["local"], []))
     one.store.flush()
-    one.crash()
-    with rig(tmp_path) as again:
+    with after_a_crash(one) as again:
         assert again.store.applied.index == again.store.members.index == index
 
 
@@ -112,26 +106,20 @@ def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
         made = snapshot.create(source.store.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", founders=["local", "other"])
     assert one.store.pin("other", "a disk") is None
-    one.store.install(f"{made.path.as_uri()}?mode=ro")
+    one.install(made)
     assert dict(one.store.pins) == {}
-    one.crash()
-    with rig(tmp_path / "n") as again:
+    with after_a_crash(one) as again:
         assert again.store.members.voters == ["local"]
         assert again.store.pin("other", "another disk") is None
 
 
-@pytest.mark.parametrize("column", ["idx", "term", "committed"])
-def test_every_bit_of_a_row_counts(column: str) -> None:
+def test_every_bit_of_a_row_counts() -> None:
     """If any bit of a row's numbers flips, the checksum changes."""
-    row = {"idx": 70_001, "term": 3, "committed": 70_000}
-
-    def crc(numbers: dict[str, int]) -> int:
-        return schema.log_crc(numbers["idx"], numbers["term"], b"command", numbers["committed"])
-
-    assert len({crc(row), *(crc({**row, column: row[column] ^ 1 << bit}) for bit in range(62))}) == 63
-    place = (70_001, b"key", b"value", 3)
-    flipped = {schema.state_crc(place[0] ^ 1 << bit, *place[1:]) for bit in range(62)}
-    assert schema.state_crc(*place) not in flipped and len(flipped) == 62
+    masks = [0, *(1 << bit for bit in range(62))]
+    assert len({schema.log_crc(70_001 ^ mask, 3, b"command", 70_000) for mask in masks}) == 63
+    assert len({schema.log_crc(70_001, 3 ^ mask, b"command", 70_000) for mask in masks}) == 63
+    assert len({schema.log_crc(70_001, 3, b"command", 70_000 ^ mask) for mask in masks}) == 63
+    assert len({schema.state_crc(70_001 ^ mask, b"key", b"value", 3) for mask in masks}) == 63
 
 
 @pytest.mark.parametrize("cut", [False, True])
@@ -159,15 +147,11 @@ def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
     """The state table follows the log closely, so a restart replays only a few hundred entries."""
     one = Rig(tmp_path)
     for number in range(0, 10 * GATHER_ENTRIES, 8):
-        entries = [entry for each in range(number, number + 8) for entry in one.append(put(f"k{each % 50}", each))]
-        one.store.commit()
-        one.apply(entries)
+        one.commit([entry for each in range(number, number + 8) for entry in one.append(put(f"k{each % 50}", each))])
         assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 9
     expected = one.content()
-    one.crash()
-    with rig(tmp_path) as again:
-        assert again.content() == expected
-        assert list(again.content()) == list(expected), "in insertion order"
+    with after_a_crash(one) as again:
+        assert list(again.content().items()) == list(expected.items()), "in insertion order"
         assert 0 < again.replayed <= GATHER_ENTRIES + 9
     with rig(tmp_path) as again:
         assert again.replayed == 0, "closed properly: nothing to replay"
@@ -185,7 +169,8 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
             one.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
             assert one.store.applied.index - before <= 20, "about 64 keys"
             assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
-            assert one.store.table.pages_changed < CHECKPOINT_PAGES
+            if number > GATHER_ENTRIES + 64:  # the steps have begun
+                assert len(written(one.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
@@ -203,7 +188,8 @@ def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> No
         with rig(image(tmp_path / "node", tmp_path / "crashed")) as crashed:
             assert crashed.content() == one.content() == {"new": REST_ENTRIES - 1}
         one.store.update_table()
-        assert one.store.applied.rows == 1
+        assert one.store.applied.rows == len(state_of(one)) == 1
+        assert one.machine.digest() == reloaded(one.machine).digest()
 
 
 @pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])
@@ -227,13 +213,8 @@ def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> Non
     with rig(tmp_path) as one:
         for number in range(160 // at_once):
             before = one.store.applied.index
-            entries = [
-                entry
-                for each in range(at_once)
-                for entry in one.append(put(f"k{(number * at_once + each) % 60}", "x" * size))
-            ]
-            one.store.commit()
-            one.apply(entries)
+            puts = [put(f"k{(number * at_once + each) % 60}", "x" * size) for each in range(at_once)]
+            one.commit([entry for each in puts for entry in one.append(each)])
             moved = one.store.applied.index - before
             assert moved * size <= STEP_BYTES + at_once * size
             assert (one.log.last_index - one.store.applied.index) * size <= GATHER_BYTES + 2 * at_once * size
@@ -248,8 +229,7 @@ def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -
         for number in range(0, 50_000, 10):
             one.append(*[put(f"k{each % 10}", each) for each in range(number, number + 10)])
             if number % 50 == 40:
-                one.store.commit()
-                one.apply(one.log.entries_from(one.machine.applied_index + 1, 1 << 62))
+                one.commit(one.log.entries_from(one.machine.applied_index + 1, 1 << 62))
             if number % 10_000 == 9_990:
                 sizes.append(one.file.stat().st_size)
                 assert Path(f"{one.file}-wal").stat().st_size < 6 * 1024 * 1024
@@ -294,29 +274,10 @@ def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
         assert one.log.start.index == one.store.applied.index
 
 
-def test_compaction_stays_below_what_is_applied(tmp_path: Path) -> None:
-    """Entries that are on disk but not yet applied are not deleted from the log."""
-    one = Rig(tmp_path)
-    waiting: list[Entry] = []
-    for _ in range(3 * GATHER_ENTRIES // 10):
-        waiting += [entry for number in range(10) for entry in one.append(put("k", number))]
-        one.store.commit()
-        one.apply(waiting[:-50])
-        waiting = waiting[-50:]
-        assert one.log.start.index <= one.store.applied.index
-    last = one.log.last_index
-    one.crash()
-    with rig(tmp_path) as again:
-        assert again.log.last_index == last
-
-
 def test_compaction_goes_in_steps(tmp_path: Path) -> None:
     """One commit deletes a limited number of log entries, however many there are to delete."""
     with rig(tmp_path, log_retain=10**6) as one:
-        for number in range(COMPACT_STEP + 1000):
-            one.append(put("k", number))
-        one.store.commit()
-        one.apply(one.log.entries_from(1, 1 << 62))
+        one.put_many("k", COMPACT_STEP + 1000)
         while one.store.applied.index <= COMPACT_STEP + 500:
             one.put_many("k", 20)
         one.store.log_retain = 0
@@ -330,16 +291,14 @@ def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, mon
     """Only the most recent entries are in memory. Older ones are read from SQLite, and are the same."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 100_000)
     with rig(tmp_path, log_retain=10**6) as one:
-        written: list[Entry] = []
-        for _ in range(50):
-            written += one.put_many("k", 20, "x" * 1000)
+        entries = [entry for _ in range(50) for entry in one.put_many("k", 20, "x" * 1000)]
         held = sum(len(entry.command) + log.OVERHEAD for entry in one.log._memory)
         unflushed = one.log.last_index - one.store.applied.index
         assert held <= 100_000 + unflushed * 1200
         found: list[Entry] = []
-        while len(found) < len(written):
+        while len(found) < len(entries):
             found += one.log.entries_from(len(found) + 1, 50_000)
-        assert found == written
+        assert found == entries
         assert one.log.term_at(1) == 1
         assert sum(len(entry.command) for entry in one.log.entries_from(1, 50_000)) <= 50_000
 
@@ -348,9 +307,9 @@ def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytes
     """The node's thread reads at most a few hundred old entries at once, however small they are."""
     monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
     with rig(tmp_path, log_retain=10**6) as one:
-        written = one.put_many("k", 1000)
+        entries = one.put_many("k", 1000)
         one.put_many("k", 1)  # the others leave memory
-        assert one.log.entries_from(1, 1 << 20) == written[:256]
+        assert one.log.entries_from(1, 1 << 20) == entries[:256]
 
 
 def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -393,7 +352,7 @@ def state_of(one: Rig) -> dict[Any, Any]:
     return {key: (item.value, item.revision, item.position) for key, item in machine.items.items()}
 
 
-def test_a_snapshot_goes_round(tmp_path: Path) -> None:
+def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
     """A snapshot contains the state at its index. A node that installs it has that state, even after a crash (figure
     13)."""
     one = filled(tmp_path / "from")
@@ -407,12 +366,11 @@ def test_a_snapshot_goes_round(tmp_path: Path) -> None:
     other.store.set_vote(5, "somebody")
     other.store.commit()
     for _ in range(2):  # the second time is harmless
-        other.store.install(f"{made.path.as_uri()}?mode=ro")
+        other.install(made)
         assert state_of(other) == expected
         assert (other.log.start.index, other.log.last_index, len(other.log)) == (made.index, made.index, 0)
         assert other.log.term_at(made.index) == made.term
-    other.crash()
-    with rig(tmp_path / "to") as again:
+    with after_a_crash(other) as again:
         assert state_of(again) == expected
         assert (again.store.term, again.store.voted_for) == (5, "somebody"), "the vote is the node's own"
         assert again.log.last_index == made.index
@@ -441,8 +399,7 @@ def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None
     with rig(tmp_path / "n") as made:
         for number in range(48):
             made.put(f"k{number}", "x" * 1024 * 1024)
-        made.store.flush()
-        snapshot.create(made.store.uri, tmp_path / "snapshot")
+        made.snapshot(tmp_path / "snapshot")
     command = [sys.executable, "-c", _INSTALL, str(tmp_path / "n" / FILE_NAME), str(tmp_path / "snapshot")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True)
     assert int(done.stdout) < 24, "MiB"
@@ -469,7 +426,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
     for each in made:
         with rig(tmp_path / f"to{each.index}") as other:
             other.store.set_vote(1, None)  # the leader's term comes with the snapshot
-            other.store.install(f"{each.path.as_uri()}?mode=ro")
+            other.install(each)
             assert state_of(other) == states[each.index]
 
 

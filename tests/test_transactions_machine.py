@@ -16,30 +16,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
-from replidict.machine.outcomes import BatchApplied
+from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import DIGITS, add
+from tests.storage_support import put
+from tests.test_state_machine import do, holding, opened
 
 KEYS = ["a", "b", "c", 1, True]
 """`1` and `True` are the same key."""
-
-
-def opened() -> StateMachine:
-    machine = StateMachine(DEFAULT_CODEC)
-    machine.apply(1, cmd.encode(cmd.OpenSession(b"n")))
-    return machine
-
-
-def do(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
-    index = machine.applied_index + 1
-    outcome = machine.apply(index, cmd.encode(cmd.Batch(1, index - 1, index - 2, [operation])))
-    assert isinstance(outcome, BatchApplied) and isinstance(outcome.results, list)
-    return outcome.results[0]
-
-
-def put(key: Any, value: Any) -> cmd.Put:
-    return cmd.Put(encode_key(key), encode(value))
 
 
 def inc(key: Any, by: Any = 1, default: Any = 0) -> cmd.Increment:
@@ -155,8 +139,7 @@ def test_what_cannot_be_read_changes_nothing() -> None:
 def test_sums(present: Any, by: Any, expected: Any) -> None:
     """Sums are Python's for int and float, and exact for Decimal. The new value is stored and returned. A missing key
     counts as the default."""
-    machine = opened()
-    do(machine, put("n", present))
+    machine = holding(put("n", present))
     assert do(machine, inc("n", by)) == encode(expected)
     assert machine.items["n"].value == encode(expected)
     assert do(machine, inc("absent", by, present)) == encode(expected)
@@ -172,8 +155,7 @@ def test_sums(present: Any, by: Any, expected: Any) -> None:
 def test_other_kinds_are_refused(present: Any, by: Any) -> None:
     """`Increment` refuses values that are not int, float or Decimal, and a float together with a Decimal. Nothing
     changes."""
-    machine = opened()
-    do(machine, put("n", present))
+    machine = holding(put("n", present))
     before = content(machine)
     assert do(machine, inc("n", by)) is None
     assert do(machine, cmd.Transact([], [put("a", 1), inc("n", by)])) == encode_key("n")
@@ -195,8 +177,7 @@ def test_other_kinds_are_refused(present: Any, by: Any) -> None:
 )
 def test_what_cannot_be_kept_is_refused(present: Any, by: Any) -> None:
     """A sum that would be infinite or need rounding is refused, and nothing changes."""
-    machine = opened()
-    do(machine, put("n", present))
+    machine = holding(put("n", present))
     assert do(machine, inc("n", by)) is False
     assert machine.items["n"].value == encode(present) and machine.revision == 1
 
@@ -215,8 +196,7 @@ def test_a_value_that_this_machine_cannot_read_is_no_number() -> None:
     zoned = pack(msgspec.msgpack.Ext(8, pack([2026, 1, 1, 0, 0, 0, 0, 0, "Nowhere/Never"])))
     with pytest.raises(Exception, match="Nowhere"):
         decode(zoned)
-    machine = opened()
-    do(machine, cmd.Put(encode_key("n"), zoned))
+    machine = holding(cmd.Put(encode_key("n"), zoned))
     assert do(machine, inc("n")) is None
 
 
@@ -244,8 +224,7 @@ def test_sums_depend_on_nothing_but_the_numbers(present: Any, by: Any) -> None:
     """A sum does not depend on the decimal context or on the limit on the digits of ints."""
     outcomes = []
     for setting in (odd_machine, decimal.localcontext):
-        machine = opened()
-        do(machine, cmd.Put(encode_key("n"), encode(present)))
+        machine = holding(put("n", present))
         operation = inc("n", by)
         with setting():
             outcomes.append((do(machine, operation), machine.items["n"]))

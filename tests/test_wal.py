@@ -41,13 +41,12 @@ def growing(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, tuple[
     """Disk images of one node, each taken right after a write was acknowledged. In none of them has the log started
     over."""
     path = tmp_path_factory.mktemp("growing")
-    one = Rig(path / "n")
-    one.put("first", 0)
     images = []
-    for number in range(6):
-        one.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
-        images.append((image(path / "n", path / f"image{number}"), one.everything()))
-    one.close()
+    with rig(path / "n") as one:
+        one.put("first", 0)
+        for number in range(6):
+            one.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
+            images.append((image(path / "n", path / f"image{number}"), one.everything()))
     return images
 
 
@@ -97,31 +96,14 @@ def test_two_crashes_in_a_row(tmp_path: Path) -> None:
             end += FRAME
         return wal[:end] + bytes(FRAME) + following[end + FRAME :]
 
-    one = Rig(tmp_path / "n")
-    one.put("k", 0)
-    copy = image(tmp_path / "n", tmp_path / "copy")
-    before = (copy / WAL).read_bytes()
-    one.put("large", b"x" * 100_000)
-    (copy / WAL).write_bytes(lose_first_frame(before, one.wal()))
-    one.close()
-    one = Rig(copy)
-    one.put("k", 1)
-    again, acknowledged = image(copy, tmp_path / "again"), one.everything()
-    before = one.wal()
-    one.put("middling", b"x" * 20_000)
-    (again / WAL).write_bytes(lose_first_frame(before, one.wal()))
-    one.close()
-    assert verdict(again, acknowledged) == "whole"
-
-
-def frames_of(wal: bytes) -> list[bool]:
-    """Return, for each frame from the start that has the log's salts, whether it ends a transaction."""
-    found = []
-    for start in range(32, len(wal), FRAME):
-        if wal[start + 8 : start + 16] != wal[16:24]:
-            break
-        found.append(wal[start + 4 : start + 8] != bytes(4))
-    return found
+    path = tmp_path / "n"
+    for size in (100_000, 20_000):
+        with rig(path) as one:
+            one.put("k", size)
+            path, acknowledged, before = image(path, tmp_path / str(size)), one.everything(), one.wal()
+            one.put("lost", b"x" * size)
+            (path / WAL).write_bytes(lose_first_frame(before, one.wal()))
+    assert verdict(path, acknowledged) == "whole"
 
 
 def test_damage_before_the_last_transaction_is_seen(
@@ -130,18 +112,14 @@ def test_damage_before_the_last_transaction_is_seen(
     """A flipped bit in the page or the checksum of a frame is detected if two transactions follow (rule 2). A flipped
     bit in the header always is (rule 3)."""
     wal, rng = written((growing[-1][0] / WAL).read_bytes()), random.Random(9)
-    ends = [number for number, end in enumerate(frames_of(wal)) if end]
+    ends = [number for number, at in enumerate(range(32, len(wal), FRAME)) if any(wal[at + 4 : at + 8])]  # of commits
     file = tmp_path / FILE_NAME
     for _ in range(FLIPS):
         frame = rng.randrange(ends[-2])
         (tmp_path / WAL).write_bytes(wal)
         flip(tmp_path / WAL, 32 + frame * FRAME + rng.choice([*range(4), *range(16, 24), *range(24, FRAME)]), 3)
-        reason = check_wal(file)
-        if frame <= ends[-3]:
-            assert (
-                reason
-                == f"{WAL} is damaged in frame {frame + 1}, and transactions that were committed after it can't be read"
-            )
+        reason = f"{WAL} is damaged in frame {frame + 1}, and transactions that were committed after it can't be read"
+        assert check_wal(file) == reason or frame > ends[-3]
     (tmp_path / WAL).write_bytes(wal)
     assert check_wal(file) is None
     for offset in range(32):
@@ -150,7 +128,7 @@ def test_damage_before_the_last_transaction_is_seen(
         assert check_wal(file) == f"the header of {WAL} is damaged"
 
 
-def test_a_log_that_began_anew_is_whole(tmp_path: Path) -> None:
+def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
     """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
     with rig(tmp_path / "n") as one:
         one.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
@@ -175,7 +153,7 @@ def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
         assert check_wal(tmp_path / FILE_NAME) is not None
 
 
-def test_the_log_is_as_long_from_the_start_as_it_gets(tmp_path: Path) -> None:
+def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
     """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
     before anything is written to it."""
     with rig(tmp_path / "n") as one:
@@ -240,10 +218,9 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
     """At any time, whatever has been truncated, voted or installed, a node's database passes the check against its own
     mark, even if a power cut leaves an older mark (rule 1)."""
     rng = random.Random(11)
-    source = Rig(tmp_path / "source")
-    source.put_many("s", 600)
-    made = snapshot.create(source.store.uri, tmp_path / "snapshot")
-    source.close()
+    with rig(tmp_path / "source") as source:
+        source.put_many("s", 600)
+        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
     one = Rig(tmp_path / "n", log_retain=10**6)
     term, marks = 1, list[bytes]()
     for number in range(40):
@@ -255,8 +232,7 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
                 one.log.truncate(rng.randrange(one.machine.applied_index, one.log.last_index) + 1)
             case 2 if number > 20 and one.log.start.index < made.index:
                 one.store.commit()
-                one.store.install(f"{made.path.as_uri()}?mode=ro")
-                one.store.load_into(one.machine)
+                one.install(made)
             case _:
                 one.store.set_vote(max(term, one.store.term), one.store.voted_for if term == one.store.term else None)
                 one.log.append([Entry(one.log.last_index + 1, term, NO_OP)])
@@ -265,8 +241,6 @@ def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
         copy = image(tmp_path / "n", tmp_path / "copy")
         marks.append((copy / "mark").read_bytes())
         (copy / "mark").write_bytes(rng.choice(marks[-5:]))
-        with closing(Rig(copy, log_retain=10**6)):
-            pass
+        Rig(copy, log_retain=10**6).close()
     one.close()
-    with rig(tmp_path / "n", log_retain=10**6):
-        pass
+    Rig(tmp_path / "n", log_retain=10**6).close()

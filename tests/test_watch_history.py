@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Hashable
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -15,9 +16,11 @@ from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
 from replidict.machine.equality import place_of
-from replidict.machine.outcomes import KeyChange, Session
+from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
 from replidict.node.watch_history import CHANGE_BYTES, Cursor, History, Interest
+from tests.storage_support import put
+from tests.test_state_machine import apply_next, perform
 
 KEYS: list[Hashable] = ["a", "ab", "abc", "b", "", 1, True, 1.0, b"a", ("a", 1)]
 INTERESTS = [
@@ -45,8 +48,8 @@ class Model:
         self.told.append(events)
 
     def remove(self, keys: list[Any]) -> None:
-        stored = [next(each for each in self.items if each == key) for key in keys]
-        self.told.append([("delete", key, None, self.items.pop(key)) for key in stored])
+        if keys:
+            self.told.append([("delete", key, None, self.items.pop(key)) for key in keys])
 
 
 class World:
@@ -57,61 +60,48 @@ class World:
         self.history = History(self.machine, entries, most_bytes)
         self.tell_at_most = tell_at_most
         self.model = Model()
-        self.index = self.sequence = 0
-        self.apply(cmd.OpenSession(b"0" * 16))
-        self.session = self.index
-        self.reader_of: list[Reader] = []
-
-    def apply(self, command: cmd.Command) -> None:
-        self.index += 1
-        self.machine.apply(self.index, cmd.encode(command))
+        apply_next(self.machine, cmd.encode(cmd.OpenSession(b"0" * 16)))
 
     def batch(self, operations: list[cmd.Operation]) -> None:
-        self.sequence += 1
-        self.apply(cmd.Batch(self.session, self.sequence, self.sequence - 1, operations))
+        """Apply these operations, record them in the history, and wake the readers."""
+        perform(self.machine, *operations)
+        self.history.follow()
+        self.history.wake()
 
     def operation(self, what: tuple[Any, ...]) -> cmd.Operation:
-        kind, *rest = what
+        """Apply an operation to the model, and return it for the state machine."""
         model = self.model
-        if kind == "put":
-            key, value = rest
-            model.set([(key, value)])
-            return cmd.Put(encode_key(key), encode(value))
-        if kind == "update":
-            pairs = rest[0]
-            model.set(pairs)
-            return cmd.Update([(encode_key(key), encode(value)) for key, value in pairs])
-        if kind == "delete":
-            if rest[0] in model.items:
-                model.remove([rest[0]])
-            return cmd.Delete(encode_key(rest[0]))
-        if kind == "clear":
-            count = len(model.items)
-            if count:
-                model.remove(list(model.items))
-                if count > self.tell_at_most:
-                    for revision, told in enumerate(model.told):
-                        model.told[revision] = None if told else told
-            return cmd.Clear()
-        if kind == "prefix":
-            if under := [key for key in model.items if type(key) is str and key.startswith(rest[0])]:
-                model.remove(under)
-            return cmd.DeletePrefix(rest[0])
-        assert kind == "add"
-        if rest[0] not in model.items:
-            model.set([(rest[0], rest[1])])
-        return cmd.Add(encode_key(rest[0]), encode(rest[1]))
+        match what:
+            case "put", key, value:
+                model.set([(key, value)])
+                return put(key, value)
+            case "update", pairs:
+                model.set(pairs)
+                return cmd.Update([(encode_key(key), encode(value)) for key, value in pairs])
+            case "add", key, value:
+                if key not in model.items:
+                    model.set([(key, value)])
+                return cmd.Add(encode_key(key), encode(value))
+            case "delete", key:
+                model.remove([each for each in model.items if each == key])
+                return cmd.Delete(encode_key(key))
+            case "prefix", prefix:
+                model.remove([key for key in model.items if type(key) is str and key.startswith(prefix)])
+                return cmd.DeletePrefix(prefix)
+        count = len(model.items)
+        model.remove(list(model.items))
+        if count > self.tell_at_most:
+            model.told = [None if told else told for told in model.told]
+        return cmd.Clear()
 
     def jump(self) -> None:
         """Install a snapshot of a later state that was made elsewhere."""
-        items = dict.fromkeys(list(self.model.items)[:3], f"elsewhere {self.index}")
-        self.model.items = items
+        index = self.machine.applied_index + 1
+        items = self.model.items = dict.fromkeys(list(self.model.items)[:3], f"elsewhere {index}")
         self.model.told += [None, None]
         rows = [(n + 1, encode_key(key), encode(value), n + 1) for n, (key, value) in enumerate(items.items())]
-        sessions = [(self.session, Session(self.sequence, self.index, ()))]
-        self.index += 1
         revision = len(self.model.told) - 1
-        self.machine.load(rows, sessions, index=self.index, revision=revision, next_position=100)
+        self.machine.load(rows, self.machine.sessions.items(), index=index, revision=revision, next_position=100)
         self.history.reset()
 
     def lost(self, interest: Interest, revision: int) -> bool:
@@ -134,25 +124,23 @@ class Reader:
     def _wake(self) -> None:
         self.woken = True
 
+    def _restart(self, error: HistoryLost, lost: bool) -> None:
+        # A cursor that was opened at a later revision than this node had may raise `HistoryLost`, too.
+        assert lost or self.ahead, f"{self.interest} at {self.last}: {error}"
+        assert error.oldest == self.world.history.oldest and error.current == self.world.machine.revision
+        assert self.woken
+        self.last, self.ahead = error.current, False
+        self.cursor.restart(self.last)
+
     def read(self) -> bool:
         world = self.world
         lost = world.lost(self.interest, self.last)
-        found: Any = None
-        told_lost: HistoryLost | None = None
         try:
             found = self.cursor.read()
         except HistoryLost as error:
-            told_lost = error
-        if told_lost is not None:
-            # A cursor that was opened at a later revision than this node had may be told of a loss, too.
-            assert lost or self.ahead, f"{self.interest} at {self.last}: {told_lost}"
-            assert told_lost.oldest == world.history.oldest and told_lost.current == world.machine.revision
-            assert self.woken
-            self.last = told_lost.current
-            self.cursor.restart(self.last)
-            self.ahead = False
+            self._restart(error, lost)
             return True
-        assert not lost, f"{self.interest} at {self.last}: nothing was said of a loss"
+        assert not lost, f"{self.interest} at {self.last}: the loss was not reported"
         wanted = (
             (revision, [told for told in all_told or () if self.interest.covers(place_of(told[1]))])
             for revision, all_told in enumerate(world.model.told)
@@ -165,7 +153,7 @@ class Reader:
             self.last = self.cursor.revision
             self.woken = False
             return False
-        assert self.woken, "there was something to read, and nobody said so"
+        assert self.woken, "there was something to read, but the reader was not woken"
         assert (found.revision, list(map(plain, found.changes))) == expected
         again = self.cursor.read()
         assert again is not None and again == found, "it is not read before it was passed"
@@ -207,17 +195,15 @@ steps = st.one_of(
     st.sampled_from([700, 2_500, 1 << 20]),
     st.sampled_from([2, 1_000]),
 )
-def test_every_cursor_reads_all_or_is_told(script: list[Any], entries: int, most_bytes: int, tell_at_most: int) -> None:
+def test_a_cursor_reads_all_or_raises(script: list[Any], entries: int, most_bytes: int, tell_at_most: int) -> None:
     """Whatever is written, dropped or installed, a cursor is woken for each change that it wants, and reads it once and
     in order, with its whole command and the previous values. If a change was lost, and only then, it raises
     `HistoryLost`."""
     world = World(entries, most_bytes, tell_at_most)
-    readers = world.reader_of
+    readers: list[Reader] = []
     for name, *rest in script:
         if name == "batch":
             world.batch([world.operation(what) for what in rest[0]])
-            world.history.follow()
-            world.history.wake()
             assert world.machine.revision == world.history.newest == world.history.announced
         elif name == "jump":
             world.jump()
@@ -241,7 +227,7 @@ def test_every_cursor_reads_all_or_is_told(script: list[Any], entries: int, most
         reader.cursor.close()
     world.history.wake()
     waiters = world.history.waiters
-    assert not (waiters._of_all or waiters._of_key or waiters._of_prefix), "who is closed is let go of"
+    assert not (waiters._of_all or waiters._of_key or waiters._of_prefix), "closed cursors are forgotten"
 
 
 def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
@@ -249,8 +235,7 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
     world = World(1_000_000, 1 << 20, 1_000)
     idle = Reader(world, Interest(), 0)
     for number in range(2_000):
-        world.batch([cmd.Put(encode_key("k"), encode(str(number) + "x" * 10_000))])
-        world.history.follow()
+        world.batch([put("k", str(number) + "x" * 10_000)])
     kept = list(world.history._pieces.values())
     held = sum(len(change.previous or b"") + CHANGE_BYTES for piece in kept for change in piece.changes)
     assert len(kept) > 50 and held <= 1 << 20
@@ -258,7 +243,7 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
         idle.cursor.read()
 
 
-def test_many_watches_of_single_keys_cost_what_one_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
     """A write looks up only the watchers of its own key, and does not even look at 10,000 others."""
     world = World(1_000, 1 << 20, 1_000)
     others = [Reader(world, Interest(key=frozenset((number,))), 0) for number in range(10_000)]
@@ -267,18 +252,9 @@ def test_many_watches_of_single_keys_cost_what_one_costs(monkeypatch: pytest.Mon
     for reader in (*others, mine, prefixed):
         assert not reader.read()
     world.history.wake()
-    asked: list[Hashable] = []
-    covers = Interest.covers
-
-    def counted(self: Interest, key: Hashable) -> bool:
-        asked.append(key)
-        return covers(self, key)
-
-    monkeypatch.setattr(Interest, "covers", counted)
-    world.batch([cmd.Put(encode_key("k"), encode(1))])
-    world.history.follow()
-    world.history.wake()
-    assert asked == []
+    with mock.patch.object(Interest, "covers") as covers:
+        world.batch([put("k", 1)])
+    covers.assert_not_called()
     assert [reader.woken for reader in (mine, prefixed)] == [True, True]
     assert not any(reader.woken for reader in others)
 
@@ -311,9 +287,7 @@ def test_readers_in_other_threads(number: int) -> None:
         for thread in threads:
             thread.start()
         for each in range(writes):
-            world.batch([cmd.Put(encode_key(f"k{each % 3}"), encode(each))])
-            world.history.follow()
-            world.history.wake()
+            world.batch([put(f"k{each % 3}", each)])
         for thread in threads:
             thread.join(60)
     finally:
@@ -332,7 +306,5 @@ def test_a_wake_up_in_the_middle_of_anything() -> None:
         reader.read()
     closing.read()
     world.batch([world.operation(("put", "k", 1))])
-    world.history.follow()
-    world.history.wake()
     assert closing.closed
     assert all(reader.read() for reader in others)
