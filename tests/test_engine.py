@@ -19,6 +19,7 @@ from pysyncobj import SyncObj, node, poller, syncobj, transport
 
 import replidict.raft.engine
 from replidict.errors import RemovedError
+from replidict.node.proposals import Write
 from replidict.node.reads import Read
 from replidict.options import Options
 from replidict.protocol.peer_messages import AddMember, ConfirmLeader, MembersAre, Message
@@ -108,7 +109,7 @@ def test_few_writes_wait_for_many_in_flight() -> None:
         assert leader.node is not None
         first = put(leader, 0)
         until(cluster, lambda: first.answered, "the session is open")
-        writes, sent = [], []
+        writes, sent = list[Write](), []
         for count in (2, 1, 1, 1):
             writes += [put(leader, len(writes) + number + 1) for number in range(count)]
             leader.node.proposals.step()

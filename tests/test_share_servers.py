@@ -55,7 +55,7 @@ def test_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> N
     found = servers.run(tmp_path, seconds=1.0, seed=1, only=name)
     assert found["violations"] == []
     (server,) = found["servers"].values()
-    assert server.get("added_and_kept") or server["added and kept"]
+    assert server["added and kept"]
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Hashable
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
-from replidict.machine.equality import place_of
+from replidict.machine.equality import place, place_of
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
 from replidict.node.watch_history import CHANGE_BYTES, Cursor, History, Interest
@@ -257,6 +258,28 @@ def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
     covers.assert_not_called()
     assert [reader.woken for reader in (mine, prefixed)] == [True, True]
     assert not any(reader.woken for reader in others)
+
+
+def test_watchers_are_woken_in_order() -> None:
+    """One change wakes watchers in the order in which they began to wait, so that a simulation can be replayed."""
+    world, woken = World(100, 1 << 20, 1_000), list[int]()
+    for number in range(50):
+        Cursor(world.history, Interest(), partial(woken.append, number), 0)
+    world.batch([put("k", 1)])
+    world.history.waiters.wake_all()
+    assert woken == [*range(50)] * 2
+
+
+def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
+    """The keys of a cleared prefix are looked at only until the watchers that they may concern have been found."""
+    world = World(1_000, 1 << 20, 1_000)
+    world.batch([put(f"a/{number}", 1) for number in range(100)])
+    interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
+    readers = [Reader(world, each, 100) for each in (*interests, Interest(key=frozenset(("b",))))]
+    assert not any(reader.read() for reader in readers)
+    with mock.patch("replidict.node.watch_history.place", wraps=place) as looked_at:
+        world.batch([cmd.DeletePrefix("a/")])
+    assert [reader.woken for reader in readers] == [True, True, False, True, False] and looked_at.call_count == 3
 
 
 @pytest.mark.parametrize("number", range(3))

@@ -696,12 +696,12 @@ class KeyMap:
         if found:
             removed = self._pop_all(_Under(prefix, found))
             self._changes.deleted += removed
-            self._tell_removal(removed)
+            self._tell_removal(removed, prefix)
         return len(found)
 
-    def _tell_removal(self, removed: list[Item]) -> None:
+    def _tell_removal(self, removed: list[Item], prefix: str = "") -> None:
         """Record for watches that the current revision deletes these items."""
-        self._told_before += (self._told, Removal(removed, self.revision))
+        self._told_before += (self._told, Removal(removed, self.revision, prefix))
         self._told = []
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:

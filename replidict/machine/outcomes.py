@@ -117,11 +117,11 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
 
 
 class Removal(Sequence[KeyChange]):
-    """The changes with which one revision deletes these items. Each change is made when it is read, because making
-    very many at once would hold up writes."""
+    """The changes with which one revision deletes these items, whose keys all begin with `prefix` if there is one. Each
+    change is made when it is read, because making very many at once would hold up writes."""
 
-    def __init__(self, items: list[Item], revision: int) -> None:
-        self.items, self._revision = items, revision
+    def __init__(self, items: list[Item], revision: int, prefix: str = "") -> None:
+        self.items, self._revision, self.prefix = items, revision, prefix
 
     @override
     def __len__(self) -> int:

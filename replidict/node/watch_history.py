@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -51,16 +51,20 @@ class Interest:
         return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
 
 
+Cursors: TypeAlias = dict["Cursor", None]
+"""An ordered set, so that a simulation wakes its watchers in the same order each time."""
+
+
 @dataclass(eq=False, slots=True)
 class Waiters:
     """The open cursors of one node, and an index of those that are waiting for changes."""
 
-    opened: set[Cursor] = field(default_factory=set)
+    opened: Cursors = field(default_factory=dict)
     queue: deque[Cursor] = field(default_factory=deque)
     """Cursors that were armed or closed since the last call to `settle`."""
-    _of_all: dict[None, set[Cursor]] = field(default_factory=dict)  # watchers of all changes; the only key is None
-    _of_key: dict[Hashable, set[Cursor]] = field(default_factory=dict)
-    _of_prefix: dict[str, set[Cursor]] = field(default_factory=dict)
+    _of_all: dict[None, Cursors] = field(default_factory=dict)  # watchers of all changes; the only key is None
+    _of_key: dict[Hashable, Cursors] = field(default_factory=dict)
+    _of_prefix: dict[str, Cursors] = field(default_factory=dict)
     _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
     _found: list[Cursor] = field(default_factory=list)
 
@@ -85,15 +89,15 @@ class Waiters:
             waiter = queue.popleft()
             groups, name = self._place(waiter.interest)
             if not waiter.closed:
-                groups.setdefault(name, set()).add(waiter)
+                groups.setdefault(name, {})[waiter] = None
             elif name in groups:
-                groups[name].discard(waiter)
+                groups[name].pop(waiter, None)
                 if not groups[name]:
                     del groups[name]
         if len(self._lengths) > len(self._of_prefix):
             self._lengths = {len(prefix) for prefix in self._of_prefix}
 
-    def _place(self, interest: Interest) -> tuple[dict[Any, set[Cursor]], Hashable]:
+    def _place(self, interest: Interest) -> tuple[dict[Any, Cursors], Hashable]:
         if interest.key is not None:
             (key,) = interest.key
             return self._of_key, key
@@ -102,13 +106,14 @@ class Waiters:
             return self._of_prefix, interest.prefix
         return self._of_all, None
 
-    def find(self, changes: Iterable[KeyChange], number: int) -> None:
+    def find(self, changes: Sequence[KeyChange], number: int) -> None:
         """Find the waiters that these changes concern. The changes are in the piece with this `number`, which readers
         can already see."""
         if self._of_all:
             self._tell(self._of_all.pop(None), number)
+        unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
         for change in changes:
-            if not self._of_key and not self._of_prefix:
+            if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
             key = place(change.key)
             if self._of_key and key in self._of_key:
@@ -118,6 +123,14 @@ class Waiters:
                     if key[:length] in self._of_prefix:
                         self._tell(self._of_prefix.pop(key[:length]), number)
 
+    def _unconcerned_by(self, removal: Removal) -> int:
+        """Count the watched keys and prefixes that a removal can't concern. Returns 0 if looking at the removed keys is
+        quicker."""
+        if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
+            return 0
+        keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
+        return keys + sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
+
     def find_all(self, number: int) -> None:
         """Find all waiters, because changes were dropped. `number` is the number of the missing piece."""
         for groups in (self._of_all, self._of_key, self._of_prefix):
@@ -125,7 +138,7 @@ class Waiters:
                 self._tell(waiting, number)
             groups.clear()
 
-    def _tell(self, waiting: set[Cursor], number: int) -> None:
+    def _tell(self, waiting: Cursors, number: int) -> None:
         for waiter in waiting:
             if waiter.first is None:
                 waiter.first = number
@@ -319,7 +332,7 @@ class Cursor:
         """The piece and the item where the search continues, or None while the cursor is armed."""
         if after < history.oldest:
             raise self._lost()
-        history.waiters.opened.add(self)
+        history.waiters.opened[self] = None
         self._look_ahead(after, *self._next)
 
     @property
@@ -409,7 +422,7 @@ class Cursor:
         finalizer."""
         if not self.closed:
             self.closed = True
-            self._history.waiters.opened.discard(self)
+            self._history.waiters.opened.pop(self, None)
             self._history.waiters.queue.append(self)
             self.wake()
 
