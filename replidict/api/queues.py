@@ -110,7 +110,7 @@ class TakenJob(Unpicklable, Generic[V]):
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
         try:
-            self._held.check()
+            self._held._node.locks.check(self._request)
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 

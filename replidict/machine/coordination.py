@@ -294,14 +294,14 @@ class CoordinationState:
     def _row(self, row: str) -> bytes | None:
         kind, _, name = row.partition(":")
         match kind:
+            case "job" | "series" | "waiting":
+                return self.queues.row(kind, name)
             case "lease":
                 return self.leases.lease_row(int(name))
             case "deadline":
                 return self.leases.deadline_row(int(name))
             case "lock":
                 return self.locks.row(name)
-            case "series" | "job" | "waiting":
-                return self.queues.row(kind, name)
             case "clock":
                 return msgspec.msgpack.encode(self.clock.now)
         return msgspec.msgpack.encode(self.locks.token)

@@ -9,6 +9,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
+from functools import partial
 from math import ceil
 from typing import Any, NamedTuple, TypeAlias
 
@@ -400,7 +401,6 @@ class LockRequest:
         self.answer = ASKED  # the cluster's answer; set by the node's thread only
         self.over = False
         self.token = 0
-        self.lost = SetOnce()
         self.why = ""
         self.error: ReplidictError | None = None
         """The error that ended the request, or None if the request may be retried."""
@@ -408,6 +408,11 @@ class LockRequest:
         self.releases: list[Write] = []
         """The releases that this process has sent. There can be two, for instance if a signal handler interrupts
         `release` and calls it again."""
+
+    @property
+    def lost(self) -> SetOnce:
+        """Set when the lock is lost. It is made on first use, because most requests never need it."""
+        return vars(self).setdefault("lost", SetOnce())  # type: ignore[no-any-return]
 
     @property
     def state(self) -> RequestState:
@@ -511,10 +516,11 @@ class LockRequests:
         """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
         error that stopped it."""
         self._requests[request.number] = request
-        request.lease = self._leases.for_lock(wanted.ttl, request.number, lambda why: self._lose(request, why))
+        request.lease = self._leases.for_lock(wanted.ttl, request.number, partial(self._lose, request))
         sent = self._engine.clock()
         operation, size = request.asking(wanted, wait, self.holder)
-        write = Write(operation, size, lambda: self._answered(request, write, sent))
+        write = Write(operation, size, _nothing)
+        write.done = partial(self._answered, request, write, sent)
         self._proposals.submit(write)
 
     @property
