@@ -120,10 +120,10 @@ class Administration(Internals[K, V]):
     # -- the cluster --------------------------------------------------------------------------------------------------
 
     def members(self) -> tuple[Member, ...]:
-        """Return all members of the cluster, sorted by address, with their state as the leader knows it.
+        """Return all members of the cluster, sorted by address, with their state as seen by the leader.
 
-        The call waits up to two election timeouts for the leader's answer. If none arrives, it returns what this node
-        itself knows about the members.
+        The call waits up to two election timeouts for the leader's answer. If none arrives, it returns this node's own
+        view of the members.
 
         Raises:
             ClosedError, StorageError: The node has stopped.
@@ -160,13 +160,13 @@ class Administration(Internals[K, V]):
         """Remove a member, which may be this node (Raft thesis, 4.1). Works on any node.
 
         The call returns once the change is committed. If the leader is removed, it first transfers its leadership.
-        Removing a voter is refused if no majority of the remaining voters can be reached, so remove dead voters first.
+        A voter is removed only if a majority of the remaining voters is reachable, so remove dead voters first.
         If the cluster has lost its majority, use `replidict recover` instead.
 
         Args:
             address: "host:port" of the member.
             force: Remove the member even if no majority of the remaining voters can be reached. The cluster then has no
-                leader until enough of them are back, and this call may raise `OutcomeUnknown`.
+                leader until enough voters are back, and this call may raise `OutcomeUnknown`.
             timeout: Seconds to wait, or None for the dict's timeout.
 
         Raises:

@@ -70,13 +70,13 @@ class GrantedLease(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lease has ended or may have ended.
 
-        If the cluster can't be reached, the event is set before the lease expires. While the node's disk hangs, it may
-        be set half a second later.
+        If the cluster can't be reached, the event is set before the lease expires. If the node's disk stalls, the event
+        may be up to half a second late.
         """
         return self._held.lost
 
     def check(self) -> None:
-        """Raise `LeaseLost` unless the lease is certainly still valid on every node.
+        """Raise `LeaseLost` unless the lease is known to still be valid on every node.
 
         Raises:
             LeaseLost: The lease has ended, or may have ended.
@@ -163,15 +163,15 @@ def lease_steps(
 logger = logging.getLogger(__name__)
 
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
-"""The shortest and the longest pause after a leader's work has failed, in seconds. The pause doubles with each failure.
-The candidate then waits for a random time between one and two times the pause."""
+"""The minimum and maximum backoff after a leader's work function fails, in seconds. The backoff doubles with each
+failure. The actual wait is the backoff times a random factor between 1 and 2."""
 
 
 def next_pause(last: float, led: float) -> float:
-    """Return how long to pause after a leader's work has failed, in seconds. `last` is the previous pause, or 0 if
-    there was none. `led` is how long the work ran after that pause.
+    """Return the backoff after a leader's work function fails, in seconds. `last` is the previous backoff, or 0 if
+    there was none. `led` is how long the function ran before it failed.
 
-    If the work ran for longer than `LONGEST_PAUSE`, the pauses start again with the shortest one.
+    If it ran for longer than `LONGEST_PAUSE`, the backoff is reset to `SHORTEST_PAUSE`.
     """
     return SHORTEST_PAUSE if led > LONGEST_PAUSE else min(max(2 * last, SHORTEST_PAUSE), LONGEST_PAUSE)
 
@@ -179,16 +179,15 @@ def next_pause(last: float, led: float) -> float:
 class Leadership(Unpicklable):
     """A candidate for leadership. It waits for a lock, and runs `work(held)` in a thread while it holds the lock.
 
-    - If the lock is lost, `held.lost` is set. The work must then return, and the candidate waits for the lock again.
-    - If the work returns while the lock is held, the lock is released and the candidate ends.
-    - If the work raises an error, the error is logged and kept in `error`, and the lock is released. The candidate then
-      tries again: immediately if the lock was lost, otherwise after a pause that grows with each failure. `SystemExit`
-      ends the candidate.
+    - If the lock is lost, `held.lost` is set. `work` must then return, and the candidate waits for the lock again.
+    - If `work` returns while the lock is held, the lock is released and the candidate stops.
+    - If `work` raises an error, the error is logged and stored in `error`, and the lock is released. The candidate then
+      retries: immediately if the lock was lost, otherwise with increasing backoff. `SystemExit` stops the candidate.
 
     Created by `ReplicatedDict.run_as_leader`.
 
     Attributes:
-        error: The most recent error that the work raised, or the error that ended this candidate, or None.
+        error: The most recent error, whether `work` raised it or it stopped this candidate. None if there was none.
 
     Example:
         >>> candidate = d.run_as_leader("scheduler", lambda held: held.lost.wait())
@@ -201,12 +200,12 @@ class Leadership(Unpicklable):
 
     def __init__(self, d: Internals[Any, Any], wanted: Wanted, work: Callable[[Held], object]) -> None:
         self._node, self._wanted, self._work, self._timeout = d._host.node, wanted, work, d._timeout
-        self._dict: object = d  # keeps the dict open until this candidate has ended
+        self._dict: object = d  # keeps the dict open until this candidate has stopped
         self._patience = Patience()
         self._stopping, self._ended = Latch(), Latch()
         self._held: Held | None = None
         self.error: Exception | None = None
-        """The most recent error that the work raised, or the error that ended this candidate, or None."""
+        """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
         self._thread = threading.Thread(target=self._run, name=f"candidate {wanted.name}", daemon=True)
         self._thread.start()
 
@@ -216,10 +215,10 @@ class Leadership(Unpicklable):
         return is_held(self._held)
 
     def stop(self) -> None:
-        """End this candidate: tell the work that its lock is lost, wait until it has returned, and release the lock.
+        """Stop this candidate: set `held.lost`, wait for `work` to return, and release the lock.
 
-        `held.lost` is set. If the work is still running after the dict's timeout, the `held.on_lost` callbacks are
-        called, and the lock is released. Thread-safe and idempotent.
+        If `work` is still running after the dict's timeout, the `held.on_lost` callbacks are called and the lock is
+        released anyway. Thread-safe and idempotent.
         """
         self._stopping.set()
         self._patience.end()
@@ -262,8 +261,8 @@ class Leadership(Unpicklable):
             self._stopping.wait(pause * self._node.engine.rng.uniform(1, 2))
 
     def _lead(self, held: Held) -> bool | None:
-        """Run the work once. Returns True if it failed, False if the lock was lost, or None if the work is done, which
-        ends the candidate."""
+        """Run `work` once. Returns True if it failed, False if the lock was lost, or None if it finished, in which case
+        the candidate stops."""
         self._held = held
         failed: bool | None = None
         try:
@@ -325,7 +324,7 @@ class Coordination(Internals[K, V]):
         """Return the seconds until a key expires, according to this node's copy, or None if the key is permanent.
 
         A key that is attached to a lease expires with the lease. When a key's time is up, the key stays in this node's
-        copy until the leader confirms that it has expired, because another process may have extended its time. Until
+        copy until the leader confirms that it has expired, because another process may have extended its ttl. Until
         then, this method returns 0.
 
         Args:
@@ -541,7 +540,7 @@ class StoreOptions(TypedDict, total=False):
 
 
 class SubmitOptions(StoreOptions, total=False):
-    """The options of `submit`, which waits for nothing."""
+    """The options of `submit`, which does not block."""
 
     fence: Held | None
 
@@ -556,7 +555,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def with_options(kind: type[Any]) -> Callable[[Method], Method]:
-    """Let `help` and editors show a method's `**options` as the separate arguments that the `TypedDict` `kind` has."""
+    """Make `help` and editors show `**options` as separate arguments, one per field of the `TypedDict` `kind`."""
 
     def showing(method: Method) -> Method:
         own = inspect.signature(method)
@@ -572,8 +571,8 @@ def with_options(kind: type[Any]) -> Callable[[Method], Method]:
 def modifiers_of(
     d: Internals[Any, Any] | None, options: Mapping[str, Any], kind: type[Any] = WriteOptions
 ) -> Modifiers:
-    """Validate the options of a write, and return them as `Modifiers`. `d` is the dict that is written; it is needed
-    only for `fence`. Raises `ValueError` if an option is invalid, or `TypeError` if `kind` has no such option."""
+    """Validate the options of a write, and return them as `Modifiers`. `d` is the target dict, which is needed only
+    for `fence`. Raises `ValueError` if an option is invalid, or `TypeError` if `kind` has no such option."""
     if not kind.__optional_keys__.issuperset(options):
         [unknown, *_] = options.keys() - kind.__optional_keys__
         raise TypeError(
@@ -597,8 +596,8 @@ def checked(d: Internals[Any, Any], options: Mapping[str, Any]) -> tuple[Modifie
 
 
 def fence_of(fence: Held | None, node: LocalNode) -> tuple[str, int] | None:
-    """Return the name and token of the lock `fence`, or None if `fence` is None. `node` is the node of the dict that is
-    written. Raises `ValueError` if `fence` is anything else, or a lock of another dict."""
+    """Return the name and token of the lock `fence`, or None if `fence` is None. `node` is the target dict's node.
+    Raises `ValueError` if `fence` is not a `Held`, or belongs to another dict."""
     if fence is None:
         return None
     if not isinstance(fence, Held):

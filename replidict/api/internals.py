@@ -1,4 +1,4 @@
-"""The base class of `ReplicatedDict` and `AsyncDict`, and functions that let other modules use its attributes."""
+"""The base class of `ReplicatedDict` and `AsyncDict`, and accessors for its private attributes."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from replidict.server.shared_node import SharedNode
 
 # -- internals --------------------------------------------------------------------------------------------------------
 #
-# `Internals` declares the attributes that the methods of an open dict share. Other modules can access these attributes
-# through the functions below it.
+# `Internals` declares the attributes that the methods of an open dict share. Other modules access them through the
+# functions below.
 #
 # The names of the attributes begin with an underscore, because they are not part of the dict's public API.
 
@@ -67,8 +67,8 @@ class Internals(Generic[K, V]):
     def _key(self, key: object) -> bytes:
         if self._prefix:
             key = key_under(self._prefix, key)
-        # If `key` can't be stored but equals a key that can, `found_key` encodes that other key. If there is no such
-        # key, `found_key` returns None, and `encoded_key` raises an error that says why `key` can't be stored.
+        # If `key` can't be stored but equals a key that can, `found_key` encodes the equal key. If there is no such
+        # key, it returns None, and `encoded_key` raises an error that says why `key` can't be stored.
         return found_key(key, self._options) or encoded_key(key, self._options)
 
     def _run(self, steps: Steps[Returned]) -> Returned:
@@ -134,7 +134,7 @@ def read_certificates(d: Internals[Any, Any]) -> bool:
 
 def let_attach(d: Internals[Any, Any]) -> None:
     """Let processes that open the directory with `share=True` attach to this node. Raises `ReplidictError` if the
-    socket to which they connect can't be opened."""
+    listening socket can't be opened."""
     if isinstance(d._host, OpenNode):
         d._host.share()
 

@@ -64,8 +64,8 @@ class Held(Unpicklable):
     def lost(self) -> threading.Event:
         """An event that is set when the lock is lost or may have been lost.
 
-        If the cluster can't be reached, the event is set before the lock expires. While the node's disk hangs, it may
-        be set half a second later.
+        If the cluster can't be reached, the event is set before the lock expires. If the node's disk stalls, the event
+        may be up to half a second late.
         """
         return self._request.lost
 
@@ -114,8 +114,8 @@ class HeldPermits:
         self._by_token[held.token] = owner, held
 
     def last(self, owner: int) -> Held | None:
-        """Return the permit that `owner` acquired most recently. If `owner` has none, return the one that any other
-        owner acquired most recently, or None if there are no permits."""
+        """Return the permit that `owner` acquired most recently. If `owner` has none, fall back to the most recent
+        permit of any owner. Returns None if there are no permits."""
         found = list(self._by_token.values())
         return next((held for who, held in reversed(found) if who == owner), found[-1][1] if found else None)
 
@@ -202,8 +202,7 @@ def check_given_back(held: Held, write: Write) -> None:
     try:
         was_held = result_of(write)
     except OutcomeUnknown:
-        # By now, the release has been repeated and applied. If the node stopped first, the lock ends when its lease
-        # expires.
+        # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return
     if was_held is not True and not any(each.result is True for each in held._request.releases):
         raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held")
@@ -275,7 +274,7 @@ def acquire_steps(
     request is refused unless the lock is free. The dict `d` is kept open while the lock is held.
 
     This is a generator, so that threads and coroutines can share it. Each time it yields, the caller must wait until
-    `ring` is called. The yielded value is the longest time to wait, in seconds (None: no limit). The caller then sends
+    `ring` is called. The yielded value is the timeout for that wait, in seconds (None: no limit). The caller then sends
     True if `ring` was called in time, or False if it was not.
 
     The generator returns a `Held`, or None if the lock was not granted. If the generator ends or is closed before the
@@ -303,12 +302,11 @@ def acquire_steps(
             return None
         if request.error is not None:
             raise request.error
-        # The request has ended, because its lease was lost. Request the lock again with a new lease. The new request
-        # goes to the end of the queue.
+        # The request's lease was lost. Retry with a new lease; the new request goes to the back of the queue.
 
 
 def check_flag(value: object, name: str) -> None:
-    """Raise `TypeError` for a number of seconds or a text where a bool is expected, as `threading.Lock` does."""
+    """Raise `TypeError` if a float or str is passed where a bool is expected, as `threading.Lock` does."""
     if isinstance(value, float | str):
         raise TypeError(f"{name}={brief(value)}: must be True or False; the number of seconds to wait is timeout=")
 
@@ -374,8 +372,8 @@ class OpenLock(Unpicklable):
     def held(self) -> Held | None:
         """The lock or permit that this thread or task acquired most recently and has not released yet.
 
-        If it holds none, `held` is the one that another thread or task acquired most recently, or None if this object
-        holds no lock or permit at all.
+        If the caller holds none, this is the most recent one acquired by another thread or task. It is None if this
+        object holds nothing.
         """
         return self._permits.last(self._owner())
 
@@ -431,8 +429,8 @@ class Lock(BlockingLock):
     """A lock that only one process of the cluster can hold at a time, with the methods of `threading.Lock`.
 
     The lock belongs to this object, not to a thread, so any thread may release it. `with lock as held:` raises
-    `LockTimeout` if the lock can't be acquired within the dict's timeout. If the lock was lost during the block, the
-    end of the block raises `LockLost`, unless the block itself raised an error. Created by `ReplicatedDict.lock`.
+    `LockTimeout` if the lock can't be acquired within the dict's timeout. If the lock was lost during the block,
+    `LockLost` is raised on exit, unless the block itself raised an error. Created by `ReplicatedDict.lock`.
 
     Example:
         >>> with d.lock("report") as held:
@@ -450,8 +448,8 @@ class Lock(BlockingLock):
                 same as `blocking=False`.
 
         Returns:
-            Whether the lock was acquired. If not, another holder has it, or no majority could be reached, and the
-            request is withdrawn.
+            Whether the lock was acquired. False means that it is held elsewhere or that no majority could be reached;
+            the request is then withdrawn.
 
         Raises:
             ValueError: `timeout` is invalid.
@@ -471,8 +469,8 @@ class Lock(BlockingLock):
     def release(self) -> None:
         """Release the lock. Waits until the release is applied, up to the dict's timeout.
 
-        Without a majority, the lock stays held until there is one again or, if this process ends first, for its `ttl`.
-        A warning is then logged.
+        Without a majority, a warning is logged and the lock stays held until a majority is back. If this process exits
+        first, the lock expires after its `ttl`.
 
         Raises:
             RuntimeError: The lock is not held.

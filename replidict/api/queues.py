@@ -41,8 +41,8 @@ class TakenJob(Unpicklable, Generic[V]):
         self._ended = ""
         """How the job has ended: `FINISHED`, `GIVEN_BACK` or `LOST`, or an empty str if that is not known yet."""
         self._sent = ""
-        """What a command with an unknown outcome may have done to the job: `FINISHED` or `GIVEN_BACK`, or an empty str
-        if there is no such command. With one of each, this is `GIVEN_BACK`: `done` must never succeed by mistake."""
+        """`FINISHED` or `GIVEN_BACK` if such a command was sent and its outcome is unknown, otherwise an empty str. If
+        both were sent, `GIVEN_BACK` takes precedence, so that `done` never falsely reports success."""
         self._transaction: Transaction[Any, Any] | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
@@ -90,14 +90,14 @@ class TakenJob(Unpicklable, Generic[V]):
         """Called at the end of the `with` block. If the block has raised an error, `failed` is True, and the job is
         given back. Returns whether the caller must now remove the job.
 
-        If `done(t)` was called, the caller must not remove the job. What happens to it depends on the transaction `t`:
+        If `done(t)` was called, the caller must not remove the job. The transaction `t` decides the outcome:
 
         - If `t` has committed, it has already removed the job.
         - If `t` has failed, this method gives the job back.
         - If `t` is still open, this method is called again when `t` has committed or failed.
         """
         if self._sent == GIVEN_BACK and self._transaction is None:
-            failed = True  # the outcome of `give_back` may be unknown: the job must not be removed
+            failed = True  # `give_back` was called, so don't remove the job, whatever that call's outcome
         t = self._transaction
         if t is not None and not t._over and not failed:
             t._afterwards.append(lambda: self._leave(failed=False))
@@ -117,14 +117,14 @@ class TakenJob(Unpicklable, Generic[V]):
     def _ending(self, operation: cmd.Operation, seconds: float, how: str) -> Steps[None]:
         """Run the operation that finishes the job or gives it back. `how` says which: `FINISHED` or `GIVEN_BACK`.
 
-        Does nothing if the job has already ended in this way. Raises `LeaseLost` if the job was lost, or if it has
-        already ended in the other way.
+        Repeating the same operation does nothing. Raises `LeaseLost` if the job was lost, or on an attempt to finish a
+        job that was given back, or vice versa.
         """
         if not self._ended and (self._open or self.lost.is_set()):
             self._check()
             node, request, sent = self._held._node, self._request, self._sent
             self._sent = sent if sent == GIVEN_BACK else how
-            request.finishing = True  # so that the node does not report the job as lost once the job has ended
+            request.finishing = True  # keeps the node from reporting the job as lost when it ends
             try:
                 had_job = (yield Prepared(operation, 64), seconds) is not None
             except LeaseLost:
@@ -135,7 +135,7 @@ class TakenJob(Unpicklable, Generic[V]):
             if had_job:
                 self._ended = how
             elif sent and request.lease.id in node.machine.coordination.leases.open:
-                self._ended = sent  # an earlier command, whose outcome was unknown, has ended the job
+                self._ended = sent  # an earlier command with an unknown outcome was applied after all
             else:
                 self._ended = LOST
             node.locks.forget(request)
@@ -159,8 +159,8 @@ class Job(TakenJob[V]):
     """A job that this process has taken from a queue with `Queue.get`.
 
     At the end of its `with` block, the job is removed. If the block raises an error, or the process dies, the job is
-    given back and can be taken again: at once the first time, then after a pause of 1, 2, 4, ... up to 60 seconds, so
-    that a job that always fails does not hold up the others. While the work is in progress, the node's own thread
+    given back and can be taken again. The first retry is immediate. Later retries back off for 1, 2, 4, ... up to 60
+    seconds, so a job that keeps failing does not block the queue. While the job is in progress, the node's own thread
     renews the worker's lease.
 
     Attributes:
@@ -181,9 +181,9 @@ class Job(TakenJob[V]):
     def done(self, t: Transaction[Any, Any] | None = None) -> None:
         """Mark the job as done, which removes it from the queue.
 
-        With a transaction, the command that applies the transaction's writes also removes the job. So the writes of a
-        job are applied exactly once, even if the job has to be taken several times. If the transaction fails, the job
-        is given back once its `with` block has ended. So call `transact` inside that block, not around it.
+        With a transaction, the command that applies the transaction's writes also removes the job. A job's writes are
+        therefore applied exactly once, even if the job is taken several times. If the transaction fails, the job is
+        given back when the job's `with` block ends, so call `transact` inside that block, not around it.
 
         Args:
             t: A transaction from `ReplicatedDict.transaction` or `transact`, or None to remove the job now.
@@ -192,7 +192,7 @@ class Job(TakenJob[V]):
             LeaseLost: The job was lost, and another worker may have it. With a transaction, this can also be raised
                 at the end of the transaction. In that case, nothing is written.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`. After `NotCommitted`,
-                this worker still has the job. After `OutcomeUnknown`, the same call can be repeated.
+                this worker still has the job. After `OutcomeUnknown`, it is safe to retry the call.
 
         Example:
             >>> jobs = d.queue("thumbnails/")
@@ -310,7 +310,7 @@ class Queue(OpenQueue[V]):
         return self._dict._run(self._putting(value, priority, delay, self._dict._seconds(timeout)))
 
     def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
-        """Take the first free job, or wait for one if there is none.
+        """Take the next available job, or wait for one if there is none.
 
         Args:
             block: Whether to wait for a job. If False, the call still waits for the cluster's answer, up to the dict's
@@ -377,7 +377,7 @@ class Queues(Internals[K, V]):
 
         Args:
             prefix: The prefix of the jobs' keys, such as "thumbnails/".
-            ttl: Seconds after which a job is given to another worker if its worker has died or can't reach a majority.
+            ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
 
         Returns:
             A `Queue`, with `put`, `get` and `len`.

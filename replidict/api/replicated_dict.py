@@ -1,4 +1,4 @@
-"""`ReplicatedDict`: its constructor, read methods, operators and `close`. Its base classes have the other methods."""
+"""`ReplicatedDict`: its constructor, read methods, operators and `close`. The other methods are in mixins."""
 
 from __future__ import annotations
 
@@ -166,9 +166,9 @@ class ReplicatedDict(
     ) -> Self:
         """Open a dict whose node runs in another process on this machine.
 
-        That process is either `replidict serve`, or one that was started by a program that opened the directory with
-        `share=True`. Unlike the constructor, this method never creates a directory or starts a node. If the node is not
-        running yet, the method waits until another process starts it.
+        The node must be started by `replidict serve`, or by a program that opens the directory with `share=True`.
+        Unlike the constructor, this method never creates a directory or starts a node. If the node is not running yet,
+        the method waits until another process starts it.
 
         Args:
             path: The node's directory.
@@ -180,7 +180,7 @@ class ReplicatedDict(
             A dict that works like one that was opened with `share=True`.
 
         Raises:
-            ReplidictError: No process ran the node within `timeout`.
+            ReplidictError: The node was not started within `timeout`.
             ValueError, StorageError: As for the constructor.
 
         Example:
@@ -217,11 +217,11 @@ class ReplicatedDict(
 
         `d.sub("users/")["alice"]` is `d["users/alice"]`. The result has the same methods as this dict, but they take
         and return str keys without the prefix. `clear` removes only the keys with the prefix, as one command. `popitem`
-        removes the most recently inserted pair, but may overlook pairs that are inserted while it runs. Locks, leases
+        removes the most recently inserted pair, but may miss pairs that are inserted while it runs. Locks, leases
         and the cluster are shared with this dict. Error messages show keys with their prefix.
 
         Args:
-            prefix: The text with which the keys begin. It should end with a separator such as "/", because "user" would
+            prefix: The prefix of the keys. It should end with a separator such as "/", because "user" would
                 also match "users/alice".
 
         Returns:
@@ -279,8 +279,8 @@ class ReplicatedDict(
     ) -> Any:
         """Read a value from this node's copy, by default without checking that the copy is current.
 
-        A plain read needs no network. It never returns an uncommitted write, and it never goes back to an older state
-        than an earlier read on this node returned. To guarantee this, the first reads after a crash may have to wait
+        A plain read needs no network. It never returns an uncommitted write, and it never sees an older state than
+        a previous read on this node did. To guarantee this, the first reads after a crash may have to wait
         until the node hears from a leader.
 
         Args:
@@ -492,8 +492,8 @@ class ReplicatedDict(
         `OutcomeUnknown` or `ClosedError`. `close` first waits until all writes made with `submit` have completed or
         timed out. Then it waits up to ten seconds for the callbacks of their futures to finish.
 
-        `close` does not wait for anything if it is called by such a callback, by a signal handler that has interrupted
-        a backup, or by code that runs in the node's thread. In these cases, the node may keep running for a moment
+        `close` does not wait if it is called from one of those callbacks, from a signal handler that has interrupted a
+        backup, or from the node's thread. In these cases, the node may keep running for a moment
         after `close` has returned.
 
         Example:
@@ -556,14 +556,13 @@ class SubDict(ReplicatedDict[str, V]):
 
 
 class ServedDict(ReplicatedDict[K, V]):
-    """The dict that `replidict serve` opens. If the node is already running in a process that was started for
-    `share=True`, this process takes over from that one."""
+    """The dict that `replidict serve` opens. If `share=True` has already started the node in a separate process,
+    `serve` takes the node over."""
 
     _locked = staticmethod(taken_over)
 
 
-# A pickle names the modules of its classes. Pickles that were made with release 0.1.0 (the first two names) or 0.2.0
-# (the others) may name modules that no longer exist. The package `replidict` itself has all these classes, so it stands
-# in for the missing modules.
+# Keep old pickles loadable. They may refer to classes in modules that no longer exist: `views` and `backup` in release
+# 0.1.0, the other three in 0.2.0. `replidict` exports all those classes, so make the old module names aliases for it.
 for _name in ("views", "backup", "api.views", "api.watched_changes", "node.online_backup"):
     sys.modules.setdefault(f"replidict.{_name}", sys.modules["replidict"])

@@ -38,8 +38,8 @@ def prefix_of(d: Internals[Any, Any], prefix: object) -> str:
 
 
 def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
-    """Create a queue under a prefix if `jobs` is True, otherwise a stream. If there are entries already, for instance
-    because they were imported, they belong to it. Does nothing if the prefix already has a stream or queue."""
+    """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
+    become part of it. Does nothing if the prefix already has a stream or queue."""
     if prefix in node.machine.coordination.queues.series:
         return
     revision, found = pairs_in_order(node.machine, prefix, None, 1)
@@ -57,8 +57,8 @@ def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[
 #
 # 1. The key of an entry contains its number, so a reader looks up the next entry by its key. If the key is absent, the
 #    entry was either removed or has not been appended yet. To tell which, the reader compares its number with the
-#    stream's highest number so far. After getting that highest number, it must look up the key once more, because the
-#    entry may have been appended in the meantime.
+#    stream's highest number. It must then look up the key again, because the entry may have been appended since the
+#    first lookup.
 # 2. `entries_of` searches the sorted keys instead, because the numbers may have gaps, for instance after a restore.
 
 
@@ -77,12 +77,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         if after:
             self._doubt(after, lambda: last_of(self._node, prefix), wake)
         self._begun = not after
-        """Whether to pass over skipped numbers. They may belong to entries that a restore has lost, so a follower that
-        resumes at such a gap gets `HistoryLost` instead."""
+        """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
+        because the missing entries may have been lost in a restore."""
         self._begin(Interest(prefix=prefix), wake)
 
     def _oldest(self, after: int = 0) -> int:
-        """Return the number of the oldest entry after this one that is kept or, if there is none, the number that the
+        """Return the lowest entry number greater than `after`. If there is no such entry, return the number that the
         next entry will get."""
         found = entries_of(self._node, self.prefix, after, 1)
         return found[0][0] if found else last_of(self._node, self.prefix) + 1
@@ -128,8 +128,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         return entry
 
     def _after_gap(self, number: int, last: int) -> Entry[V] | None:
-        """Return the next entry if the absent entry `number` was skipped, for instance by a restore, or None if it has
-        not been appended yet. Raises `HistoryLost` if it was removed."""
+        """Handle the missing entry `number`. Returns the next entry if the number was skipped, as after a restore.
+        Returns None if the entry has not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
         series = self._node.machine.coordination.queues.series.get(self.prefix)
@@ -182,12 +182,12 @@ class OpenStream(Unpicklable, Generic[V]):
 
     @property
     def last(self) -> int:
-        """The number of the newest entry in this node's copy, or 0 if there has not been an entry yet."""
+        """The number of the newest entry in this node's copy, or 0 if nothing has been appended yet."""
         self._dict._host.node.await_copy()
         return last_of(self._dict._host.node, self._prefix)
 
     def __len__(self) -> int:
-        """Return how many entries are kept, according to this node's copy."""
+        """Return the number of entries in this node's copy of the stream."""
         node = self._dict._host.node
         node.await_copy()
         return len(entries_of(node, self._prefix))
@@ -204,7 +204,7 @@ class OpenStream(Unpicklable, Generic[V]):
             limit: The maximum number of entries, or None for all.
 
         Returns:
-            A list of `Entry(number, value)`. Entries that `keep` has removed are missing from it, and only `follow`
+            A list of `Entry(number, value)`. Entries removed because of `keep` are silently left out; only `follow`
             raises `HistoryLost` for them.
 
         Raises:
@@ -277,9 +277,9 @@ class Stream(OpenStream[V]):
         or on another node, pass the number of the last entry that you have handled as `after`.
 
         Args:
-            after: Start after the entry with this number. Pass 0 to start with the oldest entry that is kept, or None
-                to start with the next one that reaches this node. After a restart, that includes the entries that the
-                node has missed, unless you call `wait_ready` first.
+            after: Start after the entry with this number. Pass 0 to start with the oldest remaining entry, or None
+                to start with the next entry that reaches this node. After a restart, None also yields the entries that
+                the node missed, unless you call `wait_ready` first.
 
         Returns:
             A `Following`: an iterator over `Entry` objects, with the methods `next(timeout)` and `close()`. It is also

@@ -26,23 +26,22 @@ from replidict.node.reads import Changed, keys_in_order, pairs_in_order
 # `Attempts`: decides when `transact` runs the body of a transaction again, and when it gives up.
 #
 # Of two conflicting transactions, the first to commit wins, and that is usually the one on the leader's node. To give
-# the other nodes a chance, a transaction that has lost several times queues for a cluster-wide lock, which belongs to
-# the key in conflict. Other calls to `transact` that depend on this key then queue as well. The locks are not needed
+# the other nodes a chance, a transaction that has lost several times queues for a cluster-wide lock named after the
+# conflicting key. Other calls to `transact` that depend on this key then queue as well. The locks are not needed
 # for correctness.
 #
 # Rules:
 #
-# 1. A process requests each lock only once, and its transactions take turns using the lock. The last of them releases
-#    the lock just before it sends its writes. The release and the writes are usually in the same batch, so the next
-#    process that gets the lock already sees these writes.
+# 1. A process requests each lock only once, and its transactions take turns using the lock. The last one releases the
+#    lock just before sending its writes. The release and the writes are usually in the same batch, so the next process
+#    to acquire the lock already sees these writes.
 # 2. A transaction waits for locks for at most half of its remaining time, and then runs without them. The locks of a
 #    dead process expire after `LOCK_TTL`.
 # 3. Several locks are acquired in the order of their names, to avoid deadlocks.
 
 
 FIRST_PAUSE = 0.001
-"""The upper limit of the random pause before the second attempt, in seconds. It doubles with each further attempt, up
-to `LONGEST_PAUSE`."""
+"""The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
 LONGEST_PAUSE = 0.1
 
 LOSSES = 3
@@ -50,24 +49,23 @@ LOSSES = 3
 one conflict is enough."""
 
 LOCK_TTL = 2.0
-"""How long the lock of a dead process lasts, and how long a stuck thread keeps its turn, in seconds."""
+"""Seconds until a dead process loses its lock, and until a stuck thread loses its turn."""
 
 ROUNDS = 3
-"""After a process has acquired a lock, each of its waiting transactions may take this many turns on average. Then the
-process must release the lock. More turns save messages, because passing the lock on within a process needs none."""
+"""A process that acquires a lock gets this many turns per waiting transaction, and must then release the lock. A higher
+value saves messages, because handing the lock over within a process needs no network."""
 
 WHOLE = "replidict.transact"
-"""The name of the lock for transactions that depend on the whole dict. Programs may have a lock named "transact"."""
+"""The name of the lock for transactions that depend on the whole dict. The prefix avoids clashes with user locks."""
 
 
 def lock_of(key: Hashable) -> str:
-    """Return the name of the lock that belongs to a key. Long keys are shortened, so two of them may have the same
-    lock."""
+    """Return the name of the lock for a key. Long keys are truncated, so two keys may share a lock."""
     return f"{WHOLE} {key[:60]!r}" if isinstance(key, str) else f"{WHOLE} {brief(key)}"
 
 
 class Body:
-    """The context manager around the body of a transaction. If the body raises an error after it has read outdated
+    """The context manager around the body of a transaction. If the body raises an error after it has read stale
     data, the error is suppressed and kept in `error`."""
 
     def __init__(self, t: Transaction[Any, Any]) -> None:
@@ -84,8 +82,8 @@ class Body:
         return self
 
     def may_be_stale(self) -> bool:
-        """Whether the body has read data that still matches this node's copy. The data may still be outdated,
-        because the copy itself may be outdated."""
+        """Whether the body has read data and that data still matches this node's copy. It may be stale nonetheless,
+        because the copy may lag behind the leader."""
         return self._reads.has_read and not self._reads.stale()
 
     @property
@@ -94,12 +92,12 @@ class Body:
         return self._reads.has_read and not has_writes(self._t)
 
     def check(self) -> None:
-        """End the body if something that it has read is outdated."""
+        """Abort the body if anything that it has read is stale."""
         if self._reads.stale():
             raise Changed
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        # `GeneratorExit` is not an error of the body: the block was garbage-collected before it ended.
+        # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             ended(self._t)
         if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.stale())):
@@ -159,15 +157,15 @@ class Attempts:
         self._leave()
 
     def seconds(self) -> float:
-        """The number of seconds that this attempt may wait for its writes."""
+        """How long this attempt may wait for its writes to commit, in seconds."""
         return self._seconds if self._runs == 1 else max(self._deadline - self._clock(), 0.0)
 
     def before_commit(self, read: Iterable[Hashable]) -> None:
         """Called just before the writes are sent. `read` contains the keys on which the transaction depends. Releases
-        each lock that no other transaction of this process is waiting for, or for which no turns are left.
+        each lock that has no turns left or no other waiter in this process.
 
-        Raises `TransactionConflict` if other transactions hold locks for these keys and another attempt is allowed, or
-        if no time is left after an earlier conflict. `again` then decides whether to give up.
+        Raises `TransactionConflict` if other transactions hold locks for these keys and a retry is allowed. Also
+        raises it if this is a retry and the deadline has passed. `again` then decides whether to give up.
         """
         if self._runs > 1 and self._clock() >= self._deadline:
             raise conflict(self._conflict)
@@ -207,7 +205,7 @@ class Attempts:
                 return
 
     def _take(self, name: str, until: float) -> Generator[float | None, bool, bool]:
-        """Wait for a lock, but not beyond the time `until`. Returns whether it is now this transaction's turn."""
+        """Wait for a lock, with `until` as the deadline. Returns whether it is now this transaction's turn."""
         line = self._lines.setdefault(name, self._node.locks.lines.setdefault(name, Line()))
         if self not in line.waiting:
             line.waiting.append(self)
@@ -319,14 +317,14 @@ class Transactions(Internals[K, V]):
     ) -> Returned:
         """Run `function(t, *args)` as one transaction, and retry after conflicts with other writes.
 
-        The pauses between attempts get longer. After several conflicts over a key, the transaction acquires a lock, and
+        Retries use increasing backoff. After several conflicts on a key, the transaction acquires a lock, and
         all other calls to `transact` that use this key wait for that lock. `locks` lists it as
         `replidict.transact KEY`.
 
         The function may run several times, so it should have no side effects except on `t`. Its writes are applied
-        once. If the function raises an error, `transact` raises the same error, unless the function had read outdated
-        data. In that case, the function runs again. If the function only reads, `transact` also makes sure that it has
-        seen every write that completed on any node before this call.
+        once. If the function raises an error, `transact` raises the same error, unless the function had read stale
+        data. In that case, the function runs again. A read-only function is guaranteed to have seen every write that
+        completed on any node before this call.
 
         Args:
             function: Called with a `Transaction` and `args`.
@@ -363,7 +361,7 @@ class Transactions(Internals[K, V]):
         fence_of(fence, self._host.node)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         with Attempts(node, self._seconds(timeout), attempts, patience.ring) as tries:
-            current = False  # whether the copy is known to include every write from before this call
+            current = False  # whether the copy is known to include all writes completed before this call
             while True:
                 t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
                 with Body(t) as body:
@@ -398,12 +396,11 @@ class Transactions(Internals[K, V]):
         ttl: float | None = None,
         timeout: float | None = None,
     ) -> int | float | Decimal:
-        """Add to the number under a key, atomically.
+        """Atomically increment the value of a key.
 
         The type of the sum is the same as in Python: an int plus a float is a float, an int plus a Decimal is a
         Decimal. Decimal sums are exact, up to 600 digits, and ignore the decimal context. With a custom `codec`, this
-        process computes the sum, and stores it only if the value has not changed meanwhile. If the value has changed,
-        the process tries again.
+        process computes the sum, stores it only if the value has not changed meanwhile, and retries otherwise.
 
         Args:
             key: The key, as for `set`.
@@ -417,8 +414,8 @@ class Transactions(Internals[K, V]):
             The new value.
 
         Raises:
-            TypeError: The value, `by` or `default` is not an int, float or Decimal, or a float would be added to a
-                Decimal; nothing was changed.
+            TypeError: The value, `by` or `default` is not an int, float or Decimal. Also raised if a float would be
+                added to a Decimal. Nothing was changed.
             OverflowError: The sum has too many digits, or is too large for a float; nothing was changed.
             ValueError: `ttl` is not a positive number.
             NotCommitted, OutcomeUnknown, EncodingError, ClosedError, StorageError: As for `set`.

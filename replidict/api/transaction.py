@@ -109,7 +109,7 @@ class OwnWrites(dict[Hashable, Own]):
 
 
 def _with_key_of(earlier: OwnWrite, operation: cmd.Put | cmd.Expiring) -> cmd.Put | cmd.Expiring:
-    """Return the same operation, but with the encoded key of an earlier one."""
+    """Return a copy of `operation` that uses the encoded key of `earlier`."""
     key = earlier.operation.key if isinstance(earlier, cmd.Expiring) else earlier.key
     if isinstance(operation, cmd.Expiring):
         return cmd.Expiring(cmd.Put(key, operation.operation.value), operation.ttl_ms, operation.lease)
@@ -130,7 +130,7 @@ class Commit:
     """Collects the checks and writes of one command, and sends it. The arguments are validated as they are added."""
 
     def __init__(self, node: LocalNode, codec: Codec, options: Options, prefix: str = "") -> None:
-        """`prefix` is put before each key, for a sub-dict."""
+        """For a sub-dict, `prefix` is prepended to each key."""
         self._node, self._codec, self._options, self._prefix = node, codec, options, prefix
         self.checks: list[tuple[bytes, int | None]] = []
         self.writes: list[cmd.Write] = []
@@ -216,8 +216,8 @@ class Commit:
 def conflict(
     keys: Sequence[Hashable], then: str = "nothing was written; run the transaction again"
 ) -> TransactionConflict:
-    """Return the error for a conflict over these keys or, if `keys` is empty, over the whole dict. The message ends
-    with `then`."""
+    """Return the error for a conflict on `keys`. No keys means a conflict on the whole dict. The message ends with
+    `then`."""
     if keys:
         what = ", ".join(brief(key) for key in keys[:SHOWN])
         what += f" and {len(keys) - SHOWN} more" if len(keys) > SHOWN else ""
@@ -233,7 +233,7 @@ def conflict(
 # Rules:
 #
 # 1. All reads of a body are consistent with each other. If another write has changed a key that the body had read, the
-#    next read raises `Changed`, which ends the body at once.
+#    next read raises `Changed`, which aborts the body.
 # 2. When the command is applied, the state machine checks that everything that the body read is still unchanged.
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
@@ -259,15 +259,14 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     _instead = "dict(t) is a plain dict with its pairs"
 
     def __init__(self, node: LocalNode, codec: Codec, options: Options, prefix: str = "") -> None:
-        """`prefix` is the prefix of the sub-dict to which the transaction belongs, or empty if it belongs to the whole
-        dict."""
+        """`prefix` is the sub-dict's prefix, or empty for a transaction on the whole dict."""
         self._node, self._codec, self._options = node, codec, options
         self._decode = codec.decode
         self._reads = ReadSet(node.machine, options, prefix)
         self._own = OwnWrites()
         self._jobs: list[cmd.FinishJob] = []
         self._afterwards: list[Callable[[], object]] = []  # called when the transaction has committed or failed
-        self._cleared = False  # if there was nothing to remove, the commit checks that this is still so
+        self._cleared = False  # if `clear` found the dict empty, the commit checks that it still is
         self._over = False
         self._revision: int | None = None
         if node.failure is not None:
@@ -275,7 +274,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     @property
     def revision(self) -> int:
-        """The revision of the transaction's writes or, if it wrote nothing, the revision of the snapshot that it read.
+        """The revision of the transaction's writes. For a read-only transaction, the revision of its snapshot.
 
         Raises:
             ReplidictError: The transaction has not been applied.
@@ -435,7 +434,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def pop(self, key: K, /, default: V | D) -> V | D: ...
     @override
     def pop(self, key: K, /, default: Any = ABSENT) -> Any:
-        """Return the value of a key, or `default`, and remove the key.
+        """Remove a key and return its value, or return `default` if the key is absent.
 
         Args:
             key: The key.
@@ -573,7 +572,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._cleared = True
 
     def increment(self, key: K, by: Any = 1, *, default: Any = 0, ttl: float | None = None) -> Any:
-        """Add to the number under a key, and return the sum: see `ReplicatedDict.increment`.
+        """Increment the value of a key, and return the new value: see `ReplicatedDict.increment`.
 
         Args:
             key: The key.

@@ -67,14 +67,14 @@ class Change(NamedTuple, Generic[K, V]):
 
     Attributes:
         revision: The revision of the command, or of the snapshot.
-        kind: "changes" or "snapshot". A snapshot has a "set" event for every watched key that exists, so all others
-            are absent.
+        kind: "changes" or "snapshot". A snapshot has a "set" event for every watched key that exists; keys without
+            an event are absent.
         events: An `Event` for each change, in order. If a command changes a key twice, the key has two events.
     """
 
     revision: int
     kind: Literal["changes", "snapshot"]
-    """"changes" or "snapshot". A snapshot lists every watched key that exists, so all others are absent."""
+    """"changes" or "snapshot". A snapshot lists every watched key that exists; unlisted keys are absent."""
 
     events: tuple[Event[K, V], ...]
 
@@ -83,10 +83,10 @@ class Reader(Generic[Given]):
     """The base class of `ChangeReader` and `EntryReader`. Not thread-safe, except for `cursor.close`."""
 
     kind: ClassVar[str]
-    """What the program calls an object that uses this reader."""
+    """The word for this kind of reader in error messages."""
 
     cursor: Cursor
-    """The reader's place in the node's history. Closing it closes the reader, and calls `wake` one last time."""
+    """The reader's position in the node's history. Closing it also closes the reader and calls `wake` one last time."""
 
     def __init__(self, d: Internals[Any, Any]) -> None:
         """Raises the error that stopped the node, if it has stopped."""
@@ -94,12 +94,12 @@ class Reader(Generic[Given]):
         if self._node.failure is not None:
             raise_copy(self._node.failure)
         self._ahead = False
-        """Whether the reader is to continue after a position that this cluster has never reached."""
+        """Whether the reader was asked to resume from a position that this cluster has never reached."""
 
     def _doubt(self, after: int, newest: Callable[[], int], wake: Callable[[], object]) -> None:
         """Set `_ahead` if `after` is higher than the number that `newest` returns.
 
-        This node may simply lag behind the others, so `confirm` checks this once the node is up to date.
+        This node may just be lagging, so `confirm` repeats the comparison once the node has caught up.
         """
 
         def ahead() -> None:
@@ -110,7 +110,7 @@ class Reader(Generic[Given]):
             confirm(self._node.reads, lambda: after > newest(), ahead)
 
     def _begin(self, interest: Interest, wake: Callable[[], object]) -> None:
-        """Begin with the next change. `wake` is called when there may be something to read. Any thread may call it, and
+        """Start at the next change. `wake` is called when there may be something to read. Any thread may call it, and
         it must not block or raise."""
         history = self._node.history
         while True:
@@ -122,11 +122,11 @@ class Reader(Generic[Given]):
 
     @property
     def position(self) -> int:
-        """The revision or number after which another reader could continue."""
+        """The revision or entry number from which a new reader could resume."""
         raise NotImplementedError
 
     def take(self) -> Given | None:
-        """Return what comes next, or None if there is nothing yet. Raises the same errors as `Watch.next`."""
+        """Return the next item, or None if there is none yet. Raises the same errors as `Watch.next`."""
         if self.cursor.inherited:
             raise ClosedError(
                 f"this {self.kind} belongs to the process that this one was forked from: open another one here"
@@ -173,7 +173,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._state: tuple[int, _State] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
-        """The revision that the watch had reached before the next snapshot, or None if no snapshot is needed."""
+        """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
         if after is not None:
             self._doubt(after, lambda: self._node.machine.revision, wake)
             try:
@@ -350,8 +350,8 @@ class BlockingIterator(OpenIterator[Given]):
             if self._node.failure is None:
                 warnings.warn(f"{described} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
         finally:
-            # The warning may have been recorded (`warnings.catch_warnings(record=True)`) together with a reference to
-            # this object. That reference must not keep the dict open.
+            # `warnings.catch_warnings(record=True)` stores the warning with a reference to this object. That
+            # reference must not keep the dict open.
             self._dict = None
 
 
@@ -366,7 +366,7 @@ class OpenWatch(OpenIterator[Change[K, V]], Generic[K, V]):
     def revision(self) -> int:
         """The revision up to which all changes have been returned.
 
-        To continue from there with another watch, pass this revision to `watch` as `after=`.
+        To resume with a new watch, pass this revision to `watch` as `after=`.
         """
         return self._reader.position
 

@@ -33,8 +33,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
 
         Args:
             key: The key. It must be hashable and of a type that `replidict.machine.codec` lists.
-            value: The value. Its type must be listed there, too. But if the dict was opened with its own `codec`, the
-                value can be anything that this codec can encode.
+            value: The value. Its type must be listed there, too. With a custom `codec`, the value can be anything
+                that the codec can encode.
             ttl: Seconds from the start of the call until the key expires, or None for no expiry. The key may expire
                 slightly late, but never early.
             lease: The lease to attach the key to, or None. The key is deleted when the lease ends.
@@ -81,7 +81,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
 
         Returns:
             A future whose result is the revision of this write. If the write fails, the future raises the same errors
-            as `set`. The future is always done by the end of the dict's timeout.
+            as `set`. The future always completes within the dict's timeout.
 
         Raises:
             ValueError: `ttl`, `lease` or `fence` is invalid.
@@ -126,7 +126,7 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
         """Store a value only if the current value equals `expected`.
 
         Use this method to update a value that other callers may change at the same time: read the value, compute the
-        new one, call this method, and start again if it returns False. Values are compared with `==`, but a value that
+        new one, call this method, and retry if it returns False. Values are compared with `==`, but a value that
         contains NaN or a `ZoneInfo` equals only a value with the same encoding. If the key is absent, nothing is
         stored; use `add` to store a new key.
 
@@ -373,8 +373,8 @@ class Writing(Internals[K, V], MutableMapping[K, V]):
             How many of the keys were present.
 
         Raises:
-            TypeError: `keys` is a single str. Or none of the keys was present, and one of them is a `(key, value)` pair
-                of this dict, as `scan` and `items` return them.
+            TypeError: `keys` is a single str. Also raised if nothing was removed and `keys` contains a `(key, value)`
+                pair of this dict, as returned by `scan` and `items`.
             EncodingError: A key is not hashable, or is too long; nothing was changed.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `update`.
 
