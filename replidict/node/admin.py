@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A request is repeated until the leader has made the change or says that the change is impossible, or until the
-   deadline has passed. Repeating a request is safe: if the change was already made, that is not an error.
+1. A request is retried until the change is made, the leader rejects it as impossible, or the deadline passes. Retrying
+   is safe: if the change was already made, that is not an error.
 2. `NotCommitted` means that the change was certainly not made. If an answer was lost, or this node stops while it waits
    for one, the error is `OutcomeUnknown`. A node that removes itself stops as well, but then the call returns normally.
 """
@@ -34,7 +34,7 @@ from replidict.security import Security, is_loopback, split_address
 from replidict.status import Member
 from replidict.threads import Latch, clock, in_node_thread
 
-RETRY_PAUSE = 0.02  # how long to wait before a request is repeated, in seconds
+RETRY_PAUSE = 0.02  # how long to wait before a request is retried, in seconds
 REPORT_WITHIN = 2.0  # how long `members` waits for the leader's report on the members, in election timeouts
 
 Answered = TypeVar("Answered")
@@ -84,7 +84,7 @@ class ClusterAdmin:
         self._repeat(TransferTo(to), seconds, handed_over)
 
     def _repeat(self, change: Change, seconds: float, made: Callable[[Verdict, bool], bool]) -> None:
-        """Repeat the request for a change until `made` returns True. `made` is called with the leader's most recent
+        """Retry the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
         deadline, lost, why = clock() + seconds, False, "no leader could be reached"
         self._check_running()
@@ -179,8 +179,8 @@ class ClusterAdmin:
         return tuple(member(address) for address in sorted(known.all))
 
     def _ask(self, ask: Callable[[Callable[[Answered], None]], None], deadline: float) -> Answered | None:
-        """Run `ask` in the node's thread, and wait for an answer. `ask` is called with a callback, to which the answer
-        must be passed. Returns the answer, or None if there is none before the deadline.
+        """Run `ask` in the node's thread, and wait for the answer. `ask` receives a callback and must call it with the
+        answer. Returns the answer, or None if the deadline passes first.
 
         Raises `NotCommitted` if the node is too busy to run `ask` in time, or the error that stopped the node.
         """

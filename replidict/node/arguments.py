@@ -26,7 +26,7 @@ from replidict.security import TLS, Security, Strings, checked_address, is_same,
 
 
 TTL_MAX = 100 * 365 * 86_400.0
-"""The maximum time to live, in seconds. Larger values are reduced to this one."""
+"""The maximum time to live, in seconds. Larger values are clamped to it."""
 NAME_MAX = 1000
 """The maximum length of a lock's name, and of its `info`, in characters."""
 
@@ -205,8 +205,8 @@ def keys_of(keys: Any) -> list[Any]:
 
 
 def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], codec: Codec) -> None:
-    """Raise `TypeError` if a key that `delete_many` has not found is a pair of the dict, as `scan` and `items` return
-    them. `stored` returns the encoded value of a key, or None.
+    """Raise `TypeError` if `delete_many` was given (key, value) pairs from `scan` or `items` instead of keys. `absent`
+    lists the keys that it did not find. `stored` returns the encoded value of a key, or None.
 
     A tuple can be a key, too. So call this only if none of the keys was present.
     """
@@ -215,7 +215,7 @@ def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], cod
             continue
         try:
             encoded = codec.encode(pair[1])
-        except Exception:  # noqa: BLE001 -- what the codec refuses is not a value of the dict
+        except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
             continue
         if encoded == data:
             raise TypeError(
@@ -266,8 +266,8 @@ def warn_of_options(named: Mapping[str, Any]) -> None:
 
 
 def warn_of_pattern(machine: KeyMap, key: object, prefix: object) -> None:
-    """Warn a caller of `watch` or `scan` who seems to have passed a pattern as the key or prefix, or None to mean all
-    keys. There is no warning if the dict contains that key, or a key with that prefix."""
+    """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
+    does not watch all keys. There is no warning if the argument matches an existing key."""
     if isinstance(key, str) and key.endswith(("*", "/")) and machine.find(key) is None:
         text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
         warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
@@ -343,8 +343,8 @@ def check_plain(function: object, caller: str, instead: str) -> None:
 
 
 def check_takes(function: Callable[..., object], caller: str, *arguments: str) -> None:
-    """Raise `TypeError` if a function can't be called with these arguments. Without this check, the error would be
-    raised only later, when the function is called, and would only be logged."""
+    """Raise `TypeError` if a function can't be called with these arguments. Without this check, the call would fail
+    later, and the error would only be logged."""
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):

@@ -39,7 +39,7 @@ from replidict.version import THIS
 #
 # 1. A command may be lost when this connection breaks, or when the node's own connection to the leader does. In both
 #    cases `route` changes, and `Proposals` sends the command again.
-# 2. If this connection is lost, a request for a read index is answered with None, and `Reads` repeats it.
+# 2. If this connection is lost, a request for a read index is answered with None, and `Reads` retries it.
 
 
 class HostConnection:
@@ -59,16 +59,15 @@ class HostConnection:
         self.accepted = False
         """Whether the host has accepted this process on this connection."""
         self.refusal: str | None = None
-        """Why the host has refused this process for now, or None if it has not."""
+        """Why the host has temporarily refused this process, or None if it has not."""
         self.standing: msg.Standing | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
         """Set when the first status report arrives. It is also set when this copy stops, so that nobody keeps waiting
         for a report."""
         self.left: socket.socket | None = None
-        """The socket of this connection, after `leave` was called. When a dict is closed, it waits until the node's
-        process has closed the other end. If no other process uses the dict, the node's process first releases the
-        directory."""
+        """The connection's socket, kept after `leave`. Closing a dict waits for the host to close its end of this
+        socket. If no other process uses the dict, the host releases the directory first."""
         self._route: int | None = None
         """The number of the node's route to the leader, as last reported on this connection."""
         self._machine = machine
@@ -111,7 +110,7 @@ class HostConnection:
 
     def has_room(self, size: int) -> bool:
         """Whether the cluster can store `size` more bytes of values, according to the node's last report. Other
-        processes may use up this room first. So the node checks it, too."""
+        processes may use up the space first, so the node checks again."""
         if self.standing is None:
             return True
         room = self.standing.status.room_bytes if self.alone else None
@@ -159,14 +158,14 @@ class HostConnection:
         connection.send(msg.encode(hello))
 
     def leave(self) -> None:
-        """End the connection, because this copy is stopping."""
+        """Disconnect from the host. Called when this copy stops."""
         self.reported.set()
         if self.say(msg.Leave()) and self.connection is not None:
             self.left, self.connection = self.connection.detach(), None
         self.lost()
 
     def lost(self) -> None:
-        """Drop the connection, and answer its open requests with None."""
+        """Drop the connection, and answer its pending requests with None."""
         if self.connection is not None:
             self.connection.close()
         self.connection, self.accepted, self._route = None, False, None
@@ -228,8 +227,8 @@ class ReportedCluster:
 #    same results, changes, locks and deadlines, without asking the node.
 # 2. The copy never returns to an older state. After a restart, the node may be behind the copy for a moment. Until the
 #    node has caught up, it sends nothing to the copy.
-# 3. The copy has its own session, leases and locks, which outlive the node's process. Writes without an answer are sent
-#    again to the next process that runs the node, and are applied only once.
+# 3. The copy has its own session, leases and locks, which outlive the node's process. Unanswered writes are resent to
+#    the next process that runs the node, and are applied only once.
 # 4. Readers wait until the copy has received its first state.
 #
 # When the node process ends, `server.shared_node` starts another one.
@@ -241,12 +240,11 @@ SEEK_EVERY = 0.02
 """How often this copy looks for a node while it is not connected to one, in seconds."""
 
 REFUSED_PAUSE = 0.5
-"""How long this copy waits before it connects again if too many processes share the node, or if the node has failed, in
-seconds."""
+"""Seconds to wait before reconnecting after a refusal: too many processes share the node, or it has failed."""
 
 
 FAILS_AGAIN = 60.0
-"""If the node fails twice within this time, this copy stops instead of looking for another node process, in seconds."""
+"""If the node fails twice within this many seconds, this copy stops instead of looking for another node process."""
 
 
 class AttachedCopy(LocalNode):
@@ -487,7 +485,7 @@ class AttachedCopy(LocalNode):
         self.fail_calls(failure)
         self.step_end.stepping = get_ident()
         self._refuse_calls(failure)
-        # `leave` answers the open requests for read indexes. So call it before `reads.stop`, which forgets them.
+        # `leave` answers the pending read index requests, so call it before `reads.stop`, which discards them.
         self.engine.leave()
         self.proposals.stop(failure)
         self.reads.stop(failure)

@@ -49,8 +49,8 @@ store values."""
 READERS_PAUSE = 0.001  # how often `end` checks whether all readers have finished, in seconds
 
 SYNC_BYTES = 8 * 1024 * 1024
-"""A backup is synced each time this many bytes have been written. The node's own syncs have to wait for each sync of
-the backup, so these must be short."""
+"""A backup is synced each time this many bytes have been written. These syncs must be short, because they block the
+node's own."""
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class Backups:
         """Write a backup to the file `temporary`, sync it and check it.
 
         Raises `ReplidictError` if that fails, or the error that stopped the node. The error text names `target`, the
-        file's final path. `wanted` is called regularly, and can end the backup by raising an exception.
+        file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
         """
         node = self._node
         node.call_and_wait(node.store.flush)
@@ -164,13 +164,13 @@ class Backups:
             self._readers.remove(get_ident())
 
     def reads_here(self) -> bool:
-        """Whether the calling thread is making a backup. If so, this call comes from a signal handler or finalizer that
+        """Whether the calling thread is making a backup. This can only be true in a signal handler or finalizer that
         has interrupted the backup."""
         return get_ident() in self._readers
 
     def _end_if_damaged(self) -> None:
-        """Check the node's own file. If it is damaged, stop the node and raise the error. Called when a backup has
-        failed because a file is damaged, which may be either the node's own file or the new backup."""
+        """Check the node's own file. If it is damaged, stop the node and raise the error. Called after a backup has
+        failed on corrupt data, which may be in either the node's own file or the new backup."""
         store = self._node.store
         try:
             with self._reading():
@@ -181,8 +181,7 @@ class Backups:
             raise
 
     def end(self, reason: ReplidictError) -> None:
-        """Interrupt all backups that are reading the node's file, and wait for them, because the node is about to close
-        the file."""
+        """Abort all backups that are reading the node's file, and wait for them. Called before the file is closed."""
         self._ended = reason
         while self._readers:
             time.sleep(READERS_PAUSE)
@@ -220,8 +219,8 @@ logger = Logger(__name__)
 
 DIRECTORY = "snapshots"
 EVERY = 1800.0  # how old the newest snapshot must be before another is made, in seconds
-# How often the thread checks whether a snapshot is due, in seconds. A random delay of up to the same length is added,
-# so that the nodes of a cluster don't all make their snapshots at once.
+# How often the thread checks whether a snapshot is due, in seconds. Random jitter of up to 100% is added, so that the
+# nodes of a cluster don't all make their snapshots at once.
 LOOK_EVERY = 60.0
 UNFINISHED = "unfinished"
 

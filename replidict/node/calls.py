@@ -51,8 +51,8 @@ def is_recent(node: LocalNode, max_staleness: float) -> bool:
 
 
 def not_current(node: LocalNode, seconds: float) -> ReadTimeout:
-    """Return the error for a read that no majority confirmed in time."""
-    if not seconds:  # for instance, because `transact` has used up its time with conflicts
+    """Return the error for a read that was not confirmed by a majority in time."""
+    if not seconds:  # for instance, because `transact` has spent its whole timeout on retries
         return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
     return ReadTimeout(
         f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
@@ -65,8 +65,8 @@ def submit_read(node: LocalNode, done: Callable[[], object], seconds: float, app
     `Read`.
 
     If callers in this process have given up on writes that may still be applied, the read first waits for a write that
-    changes nothing. The writes of a process are applied in order, so the earlier ones have then been applied or never
-    will be.
+    changes nothing. The writes of a process are applied in order, so by then each abandoned write either has been
+    applied or never will be.
     """
     read, proposals = Read(done, applied), node.proposals
     doubt = proposals.doubt
@@ -217,7 +217,7 @@ logger = Logger(__name__)
 
 
 CALLBACKS_WITHIN = 10.0
-"""How long `join` waits for callbacks to end, in seconds. There must be a limit, because a callback may itself be
+"""How long `join` waits for callbacks to finish, in seconds. There must be a limit, because a callback may itself be
 waiting for something that the caller of `close` holds, such as a lock."""
 
 
@@ -322,9 +322,9 @@ class Futures:
     def __init__(self, node: LocalNode, thread_name: str) -> None:
         self.node = node
         self.answered: SimpleQueue[_WriteFuture | None] = SimpleQueue()
-        """The answered futures. None only wakes the thread."""
+        """Futures whose writes have been answered. A None in the queue just wakes the thread."""
         self.unheard: deque[ReplidictError] = deque()
-        """The errors of writes whose futures the program has dropped without having asked for their outcome."""
+        """The errors of failed writes whose futures were dropped before anyone retrieved the result."""
         self._under_way: deque[_WriteFuture] = deque()
         self._log_throttle = LogThrottle(node.engine.address)
         self._at_rest = False  # whether the thread is waiting without a timeout
@@ -366,12 +366,12 @@ class Futures:
             )
 
     def finish(self) -> None:
-        """Let the thread end once all futures are resolved. Called when the node has stopped."""
+        """Let the thread exit once all futures are resolved. Called when the node has stopped."""
         self._over = True
         self.answered.put(None)
 
     def join(self) -> None:
-        """Wait up to `CALLBACKS_WITHIN` seconds for the thread to end. Call `finish` first."""
+        """Wait up to `CALLBACKS_WITHIN` seconds for the thread to exit. Call `finish` first."""
         if not self._thread.join(CALLBACKS_WITHIN):
             logger.warning("%s: a callback of a future is not done yet", self.node.engine.address)
 

@@ -39,7 +39,7 @@ from replidict.threads import Latch, SetOnce, end_daemons_quietly, in_node_threa
 
 # -- lease renewal ----------------------------------------------------------------------------------------------------
 #
-# Requests and renews the leases of one process, and notices in time when a lease is lost.
+# Requests and renews the leases of one process, and detects promptly when a lease is lost.
 #
 # Rules:
 #
@@ -49,22 +49,22 @@ from replidict.threads import Latch, SetOnce, end_daemons_quietly, in_node_threa
 #    renewal, but its clock may run a tenth faster than this machine's.
 # 3. A lease is lost when these nine tenths have passed, whether or not the cluster can be reached. It is also lost when
 #    an applied log entry ends it, or when the node stops. A lost lease stays lost, and is revoked if possible. The
-#    node's thread marks leases as lost. In case the disk hangs, another thread does this, too (`end_overdue`).
-# 4. A revocation is repeated until it is applied. Nothing has to wait for it, because the lease expires anyway.
+#    node's thread marks leases as lost. A second thread does the same in case the disk stalls (`end_overdue`).
+# 4. A revocation is retried until it is applied. Nothing has to wait for it, because the lease expires anyway.
 # 5. No `threading.Lock` protects the leases, because a signal handler or a finalizer may interrupt the code that holds
-#    it, and would then wait for it forever. Instead, a lease ends when it is removed from the dict `_held`, which only
-#    one caller can do. That caller marks the lease as lost before it calls the users' callbacks, and a new user
-#    registers its callback before it checks whether the lease is lost. So every user learns of the loss.
+#    it, and would then wait for it forever. Instead, a lease ends when it is popped from the dict `_held`, which only
+#    one caller can do. That caller marks the lease as lost and then calls the users' callbacks. A new user registers
+#    its callback and then checks whether the lease is lost. So every user is notified.
 
 
 RENEW_AFTER = 1 / 3
 """The fraction of its ttl after which a lease is renewed."""
 
 REPEATED = (OutcomeUnknown, EncodingError)
-"""The errors after which a release is sent again. `EncodingError` means that its batch was too large."""
+"""Releasing a lock or lease is retried after these errors. `EncodingError` means that the batch was too large."""
 
 REUSE_BEFORE = 0.5
-"""An unused lease can be used again until this fraction of its ttl has passed since the last renewal."""
+"""An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
 
 
 def _nothing(*_: object) -> None:
@@ -88,7 +88,7 @@ class HeldLease:
 
     @property
     def until(self) -> float:
-        """The time on this machine's clock from which the lease counts as lost (rule 2)."""
+        """The local time at which the lease is considered lost (rule 2)."""
         return self.counts_from + self.ttl * (1 - CLOCK_DRIFT)
 
     @property
@@ -110,7 +110,7 @@ class HeldLeases:
         self.due = float("inf")
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
-        """Set by any thread that adds a user to a lease which must be renewed before `due`."""
+        """Set when a lease gains a user and now needs renewing before `due`. Any thread may set it."""
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -122,8 +122,8 @@ class HeldLeases:
     def ask(
         self, ttl: float, done: Callable[[], object] = _nothing, users: Users | None = None
     ) -> tuple[HeldLease, Write]:
-        """Request a lease of `ttl` seconds, by default for one user without a callback. `done` is called when the
-        request has been answered.
+        """Request a lease of `ttl` seconds. `users` defaults to one user with a no-op callback. `done` is called when
+        the request has been answered.
 
         If the node has stopped, raises the error that stopped it.
         """
@@ -134,7 +134,7 @@ class HeldLeases:
             if write.error is None and write.result is True:
                 self.acknowledged(lease, sent)
             elif isinstance(write.error, NotCommitted):
-                lease.users.clear()  # don't call the users: a lock request reports this error itself
+                lease.users.clear()  # don't notify the users: a lock request reports this error itself
                 self._forget(lease, str(write.error))
             else:
                 self.revoke(lease, "it could not be granted")
@@ -156,14 +156,14 @@ class HeldLeases:
         `drop_user` when the lock is released.
 
         If the lease is lost before the lock is released, `tell` is called once with the reason, perhaps even during
-        this call. The lease may not have been granted yet when this method returns, but its request comes before all
-        writes that are submitted afterwards.
+        this call. The lease may not have been granted yet when this method returns, but the request for it is queued
+        ahead of all later writes.
         """
         lease = self._shared.get(ttl)
         if lease is not None and (lease.users or self._engine.clock() < lease.counts_from + REUSE_BEFORE * ttl):
             lease.users[number] = tell
             if not lease.lost.is_set() or lease.users.pop(number, None) is None:
-                if self.due > lease.renewal:  # check after adding the user: `step` resets `due` before it looks
+                if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
                     self.changed = True
                 return lease
         lease, _ = self.ask(ttl, users={number: tell})
@@ -184,7 +184,7 @@ class HeldLeases:
             done()
 
     def _forget(self, lease: HeldLease, why: str) -> bool:
-        """Mark a lease as lost, and tell its users. Returns False if it was already marked."""
+        """Mark a lease as lost, and notify its users. Returns False if it was already marked."""
         if self._held.pop(lease.id, None) is None:
             return False
         lease.why = why
@@ -214,8 +214,8 @@ class HeldLeases:
                 self.revoke(lease, _NOT_RENEWED)
 
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = _nothing) -> None:
-        """Submit an operation, and repeat it until it is applied (rule 4). `done` is called when it is applied, or when
-        the node has stopped."""
+        """Submit an operation, and retry until it is applied (rule 4). `done` is called when it is applied, or when the
+        node has stopped."""
 
         def answered() -> None:
             if isinstance(write.error, REPEATED):
@@ -230,9 +230,9 @@ class HeldLeases:
             done()  # the node has stopped
 
     def end_all(self, seconds: float) -> None:
-        """End all leases, because the dict is being closed. Waits up to `seconds` for the cluster to end them.
+        """Revoke all leases when the dict is closed. Waits up to `seconds` for the revocation to be applied.
 
-        Without leases, this still sends a command if the cluster keeps a large result that only this process can
+        Even with no leases, a command is sent if the cluster still stores a large result that only this process can
         acknowledge.
         """
         # Ending the leases makes calls that are waiting for locks fail. If the program is exiting, don't let daemon
@@ -286,8 +286,8 @@ class HeldLeases:
 
         self._renewing = True
         write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
-        # Behind many other writes, it could come too late. It may overtake them, because it only extends leases that
-        # the cluster has already granted.
+        # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
+        # extends leases that the cluster has already granted.
         self._proposals.submit(write, first=True)
 
     def elapse(self, seconds: float) -> None:
@@ -308,7 +308,7 @@ class HeldLeases:
             self._forget(lease, "according to the log, it has expired or was released")
 
     def look_at_all(self) -> None:
-        """Check all leases, because a snapshot was installed."""
+        """Recheck all leases after a snapshot has been installed."""
         for number in list(self._held):
             self._look(number)
 
@@ -318,7 +318,7 @@ class HeldLeases:
             self._forget(lease, why)
 
     def abandon(self, why: str) -> None:
-        """Forget all leases in a forked child. The leases belong to the parent, so their users are not called."""
+        """Forget all leases in a forked child. The leases belong to the parent, so their users are not notified."""
         for lease in list(self._held.values()):
             lease.users.clear()
         self.stop(why)
@@ -343,7 +343,7 @@ def milliseconds(seconds: float) -> int:
 #    lock was granted or lost. So nothing needs to poll, and a change to a lock wakes only the callers that have
 #    requested this lock.
 # 2. Withdrawing a request removes it from the queue, or releases the lock if it has been granted in the meantime. The
-#    command for this is repeated until it is applied. When a process dies, its requests end with its lease.
+#    withdrawal is retried until it is applied. When a process dies, its requests end with its lease.
 # 3. A lock is held only as long as its lease. A lost lock stays lost.
 # 4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`.
 # 5. `release` first submits the command that releases the lock, and then removes the request from the dict. If Ctrl-C
@@ -379,7 +379,7 @@ ASKED, WAITING, HELD, REFUSED, OVER = RequestState  # as constants, because look
 
 
 class _Owner(weakref.ref[object]):
-    """A weak reference to the object through which the program holds a lock. `number` is that of the request."""
+    """A weak reference to the object through which the program holds a lock. `number` identifies the request."""
 
     __slots__ = ("number",)
     number: int
@@ -394,7 +394,7 @@ class LockRequest:
     what = "lock"
     """What is requested, for error texts and the log."""
     taken = "it was taken away with break_lock"
-    """The reason that error texts give if the lock is lost before its lease has ended."""
+    """The reason shown in error messages if the lock is lost while its lease is still valid."""
 
     def __init__(self, wanted: Wanted, number: int, woken: Callable[[], object]) -> None:
         self.name, self.number, self.woken = wanted.name, number, woken
@@ -406,12 +406,12 @@ class LockRequest:
         """The error that ended the request, or None if the request may be retried."""
         self.on_lost: list[Callable[[], object]] = []
         self.releases: list[Write] = []
-        """The releases that this process has sent. There can be two, for instance if a signal handler interrupts
+        """The writes submitted to release this lock. There can be two, for instance if a signal handler interrupts
         `release` and calls it again."""
 
     @property
     def lost(self) -> SetOnce:
-        """Set when the lock is lost. It is made on first use, because most requests never need it."""
+        """Set when the lock is lost. Created lazily, because most requests never need it."""
         return vars(self).setdefault("lost", SetOnce())  # type: ignore[no-any-return]
 
     @property
@@ -491,8 +491,8 @@ def holder_at(address: str) -> str:
 
 
 class LockRequests:
-    """The lock requests of one process. Any thread may call the methods in the section "any thread", except `infos`.
-    Only the node's thread may call the others."""
+    """The lock requests of one process. Any thread may call the methods in the section "any thread". Only the node's
+    thread may call the others."""
 
     def __init__(self, engine: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
         self._engine, self._machine, self._proposals, self._leases = engine, machine, proposals, leases
@@ -582,21 +582,20 @@ class LockRequests:
             raise LockLost(f"the {request.what} {request.name!r} was released")
 
     def tell_when_lost(self, request: LockRequest, callback: Callable[[], object]) -> None:
-        """Call `callback` once, in a thread of its own, as soon as the lock is lost. If the lock is already lost, call
-        it now."""
+        """Call `callback` once, in a separate thread, when the lock is lost (immediately if it is already lost)."""
         request.on_lost.append(callback)
         # Check after registering, because `_lose` sets `lost` before it calls the callbacks.
         if request.lost.is_set():
             _tell(request)
 
     def end_work(self, request: LockRequest) -> None:
-        """Tell the leader's work to end, as if its lock was lost. The lock is held until it is released."""
+        """Signal a leader's task to stop, as if its lock had been lost. The lock stays held until it is released."""
         if not request.lost.is_set():
             request.why = "this candidate was stopped"
             request.lost.set()
 
     def abandon_work(self, request: LockRequest) -> None:
-        """Release the lock of a leader whose work has not ended in time."""
+        """Release the lock of a leader whose task has not stopped in time."""
         if request.number in self._requests:
             _tell(request)
             self.withdraw(request)
@@ -615,8 +614,7 @@ class LockRequests:
         return True
 
     def _lose(self, request: LockRequest, why: str) -> None:
-        """Mark a lock as lost, because its lease has ended or the cluster has ended the request. `why` is the
-        reason."""
+        """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
         if self.forget(request, why):
             _tell(request)
             request.woken()
@@ -631,7 +629,7 @@ class LockRequests:
             held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
             if all(tickets for *_, tickets in held) or in_node_thread():
                 break
-            pause()  # the node's thread is just passing a lock from one holder to the next
+            pause()  # the node's thread is in the middle of handing a lock to its next holder
         return tuple(
             LockInfo(each, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, len(lock.queue))
             for each, lock, tickets in held
@@ -682,7 +680,7 @@ class LockRequests:
         request.woken()
 
     def on_requests_changed(self, numbers: Iterable[int]) -> None:
-        """Check these requests, if they are this process's own. The cluster has granted or ended them."""
+        """Handle requests that the cluster has granted or ended. Those of other processes are ignored."""
         if self._requests:
             for request in filter(None, map(self._requests.get, numbers)):
                 self._compare(request)
@@ -705,7 +703,7 @@ class LockRequests:
             self._lose(request, "it is no longer in the queue")
 
     def look_at_all(self) -> None:
-        """Check all requests, because a snapshot was installed."""
+        """Recheck all requests after a snapshot has been installed."""
         for request in list(self._requests.values()):
             self._compare(request)
 
@@ -716,7 +714,7 @@ class LockRequests:
 
 
 def _tell(request: LockRequest) -> None:
-    """Call the callbacks of a lost lock in a thread of their own."""
+    """Run the callbacks of a lost lock in a separate thread."""
 
     def run() -> None:
         while True:

@@ -190,7 +190,7 @@ class LocalNode(ABC):
 
     @property
     def needed(self) -> str:
-        """What the user must check if no leader can be reached, for error texts."""
+        """The part of an error message that says what to check if no leader can be reached."""
         return "that a majority of the peers is running and reachable"
 
     def fail_calls(self, failure: ReplidictError) -> None:
@@ -211,7 +211,7 @@ class LocalNode(ABC):
 
     @abstractmethod
     def is_due(self, due: float) -> bool:
-        """Return whether a step is due, now that new messages have been handled. `due` is what `idle_until` last
+        """Return whether a step is due. Called after polling for new messages. `due` is what `idle_until` last
         returned."""
 
     def withhold_copy(self) -> None:
@@ -285,7 +285,7 @@ LONGEST_PAUSE = 1.0
 """The longest time that the node's thread sleeps, in seconds."""
 
 CHECK_EVERY = 1.0
-"""How often the node checks that the directory still belongs to it, in seconds."""
+"""How often the node checks that it still owns its directory, in seconds."""
 
 
 class Waker:
@@ -338,8 +338,8 @@ class Ticker(OwnThread):
         ended: Callable[[], None],
         check: Callable[[], None],
     ) -> None:
-        """`check` is called regularly and may raise `StorageError`. When the node stops, `ending` is called first, with
-        the reason. Then the waiting calls fail, and finally `ended` is called."""
+        """`check` is called periodically and may raise `StorageError`. When the node stops, `ending` is called first,
+        with the reason. Then the waiting calls fail, and finally `ended` is called."""
         super().__init__(self._run_node, f"{OWN_THREADS}{node.engine.address}")
         self._node, self._waker = node, waker
         self._ending, self._ended, self._check = ending, ended, check
@@ -371,8 +371,8 @@ class Ticker(OwnThread):
         self._waker.wake()
 
     def abandon(self) -> None:
-        """Make sure that the node does nothing in a forked child. This matters only with gevent, where the node's
-        thread continues in the child."""
+        """Disable the node in a forked child. This matters only with gevent, where the node's thread continues in the
+        child."""
         self._abandoned = True
 
     def _run_node(self) -> None:
@@ -423,8 +423,8 @@ class Ticker(OwnThread):
         return ClosedError("this ReplicatedDict is closed: open another one on the same directory")
 
     def _reason(self, error: StorageError | RemovedError) -> ReplidictError:
-        """Return the error that says why the node stops. What looks like a disk error may have been caused by another
-        process that uses the same files."""
+        """Return the root cause of the node's failure. An apparent disk error may have been caused by another process
+        that uses the same files."""
         try:
             self._check()
             self._check()  # if another process has taken over the lock file, only the second call raises an error

@@ -38,18 +38,17 @@ from replidict.options import Options
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
 #
-# Writes that the caller computes from its own copy, and that are applied only if the values that the caller has read
-# are unchanged.
+# The caller computes a write from its own copy. The write is applied only if the values it is based on are unchanged.
 #
 # This way, a program's codec runs only in the calling process, and only the caller gets the codec's errors. If the
 # codec ran when a command is applied, it could fail on one machine and not on the others. The node on that machine
-# would then stop, or differ from the other nodes.
+# would then stop or diverge from the other nodes.
 #
 # Rules:
 #
 # 1. The command changes nothing if the value has changed since the caller read it. The caller then reads again.
-# 2. If the caller finds nothing to write, or gets an error, its copy may simply be out of date. Unless the copy is
-#    known to include every write from before the call, the caller updates it and reads again.
+# 2. If the caller finds nothing to write, or gets an error, its copy may simply be stale. So it brings the copy up to
+#    date and reads again, unless the copy is known to include every write from before the call.
 
 
 Answer = TypeVar("Answer")
@@ -122,8 +121,8 @@ def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: f
 
 
 def added(key: Hashable, present: bytes | None, by: Any, default: Any, codec: Codec) -> Any:
-    """Add a number to a stored value, or to `default` if there is none, and return the sum. Raises `TypeError` or
-    `OverflowError` if that is impossible, or `DecodingError` if the stored value can't be decoded."""
+    """Return the stored value plus `by`. An absent value counts as `default`. Raises `TypeError` or `OverflowError` if
+    the addition fails, and `DecodingError` if the stored value can't be decoded."""
     value = default if present is None else value_of(codec.decode, key, present)
     try:
         return add(value, by)
@@ -167,8 +166,8 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Optio
 # 1. If the entries of `update`, `set_many` or `delete_many` don't fit into one command, several commands are submitted
 #    in order.
 # 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
-#    removed with one command. Any other value, and every value encoded with a program's own codec, is first read and
-#    decoded, and then removed if it is unchanged.
+#    removed with one command. Any other value (with a custom codec, every value) is first read and decoded, and then
+#    removed if it is unchanged.
 
 
 K = TypeVar("K", bound=Hashable)
@@ -178,7 +177,7 @@ Written = TypeVar("Written", bound=Keyed)
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
 EXPIRING_BYTES = CHECKED_BYTES = 32
-"""How many bytes a write in a transaction takes in addition to its key and value. `EXPIRING_BYTES` is for its ttl and
+"""The overhead of a write in a transaction, in bytes, on top of its key and value. `EXPIRING_BYTES` is for its ttl and
 lease, and `CHECKED_BYTES` for the check of its key."""
 
 
@@ -192,13 +191,13 @@ class Modifiers(NamedTuple):
     """The name of the lock, and the token with which it must be held."""
 
     def expiring(self, operation: Written) -> Written | cmd.Expiring:
-        """Add the ttl and the lease to a write, if there are any. Returns the resulting write."""
+        """Return the write with the ttl and the lease added, if they are set."""
         if self.ttl_ms is None and self.lease is None:
             return operation
         return cmd.Expiring(operation, self.ttl_ms, self.lease)
 
     def on(self, operation: Keyed) -> cmd.Operation:
-        """Add all of these options to a write. Returns the resulting operation."""
+        """Return the write with all of these options added."""
         return fenced(self.expiring(operation), self.fence)
 
 
@@ -206,7 +205,7 @@ PLAIN = Modifiers()
 
 
 def fenced(operation: Keyed | cmd.Expiring | cmd.Transact, fence: tuple[str, int] | None) -> cmd.Operation:
-    """If `fence` is given, add the condition that this lock is still held. Returns the resulting operation."""
+    """Return the operation. With a `fence`, wrap it so that it is applied only if that lock is still held."""
     return operation if fence is None else cmd.Fenced(*fence, operation)
 
 
@@ -223,8 +222,8 @@ class Operations(Generic[K, V]):
 
     def _found(self, key: object) -> bytes | None:
         """Encode a key for an operation that adds no new key. As in a `dict`, such an operation also finds an equal key
-        of another type, for instance 1 when the caller passes 1.0. Returns None if no key that can be stored equals
-        this one."""
+        of another type, for instance 1 when the caller passes 1.0. Returns None if the dict can't contain an equal
+        key."""
         return found_key(key, self._options)
 
     def _find(self, key: Hashable) -> Item | None:
@@ -317,14 +316,14 @@ class Operations(Generic[K, V]):
         return (decode_key(taken[0]), self._decode(taken[1])) if isinstance(taken, list) else pair
 
     def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
-        """Return the command that removes a key, or the last one, if every machine can decode its value (rule 2)."""
+        """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
         return Prepared(cmd.Take(key), len(key or b"") + size) if self._decode is DEFAULT_CODEC.decode else None
 
     def _stored(self, key: Hashable) -> bytes | None:
-        """Return the encoded value of a key without waiting: None if it is absent, or the copy can't be read yet.
+        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable.
 
-        A write that returns this value counts its size, because all nodes keep the results of a batch until the next
-        one is applied. Without that, one batch could return the same large value to hundreds of callers.
+        The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
+        next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
         """
         item = self._find(key) if self._node.copied else None
         return None if item is None else item.value
@@ -404,9 +403,9 @@ class Operations(Generic[K, V]):
         self, entries: Pairs, more: int, prepare: Callable[[Pairs, int], Prepared], seconds: float, done: str
     ) -> Steps[list[cmd.Result]]:
         """Write all entries, with as many commands as they need (rule 1), and return the results. `prepare` gets the
-        entries of a command and their size, to which each contributes `more` bytes on top of its own.
+        entries of one command and their total size, which includes `more` bytes of overhead per entry.
 
-        If a write fails, the error says how many entries had already been written. `done` is the verb that it uses:
+        If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
         "stored" or "removed".
         """
         clock = self._node.engine.clock
@@ -430,7 +429,7 @@ class Operations(Generic[K, V]):
         seconds: float,
         ttl: float | None = None,
     ) -> Steps[int | float | Decimal]:
-        """Add to a number and return the sum. If that creates the key, it expires after `ttl` seconds."""
+        """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds."""
         codec, options = self._codec, self._options
         operation = increment_of(self._key(key), by, default, options, ttl)
         if isinstance(codec, FaithfulCodec):

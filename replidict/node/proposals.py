@@ -2,21 +2,21 @@
 
 Rules:
 
-1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs
-   a commit on every node, so a further one is sent only if it has as many writes as are in flight already.
-2. A batch has a sequence number in this process's session. Until the batch is applied here, it is sent again,
-   unchanged, whenever the leader or the connection to it has changed. The state machine applies it only once, and keeps
-   the results.
+1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs a
+   commit on every node, so another batch is sent only when at least as many writes are queued as are in flight.
+2. A batch has a sequence number in this process's session. Until the batch is applied on this node, it is resent as is
+   whenever the leader or the connection to the leader changes. The state machine applies it only once, and keeps the
+   results.
 3. A write is answered when its batch is applied on this node, so that a read on this node sees it.
 4. A write that was never sent is certainly not applied, and raises `NotCommitted`. Any other write without an answer
    raises `OutcomeUnknown`.
-5. If the callers of all writes in a batch have given up by the time it is sent, or sent again, it is sent without the
-   writes, but with the same sequence number. Once this empty batch is applied, the original either was applied earlier
-   or never will be. So it is soon certain whether the writes take effect.
+5. If all callers have given up by the time their batch is sent or resent, an empty batch with the same sequence number
+   is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be. This
+   quickly settles whether the writes take effect.
 6. While the disks are full, a write that stores a value is refused (see `raft.state`). Other writes, such as deletes,
    are still accepted.
-7. A write that needs a higher feature level than the cluster has is not added to a batch. It waits until the level
-   rises, or is refused.
+7. A write that needs a higher feature level than the cluster has is not added to a batch. It either waits for the level
+   to rise or is refused.
 8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
    result, an empty batch acknowledges it.
 """
@@ -62,7 +62,7 @@ ROOM_PATIENCE = 4
 for that long."""
 
 LARGE_RESULT = 64 * 1024
-"""Smaller results stay on all nodes until the next write acknowledges them, in bytes."""
+"""Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
 
 REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in (LeaseLost, LockLost)}
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
@@ -76,7 +76,7 @@ class LeaderRoute(Protocol):
     """Sends commands to the leader."""
 
     def route(self) -> object:
-        """Return a value that stands for the current route to the leader, or None if there is no route. When this value
+        """Return a value that identifies the current route to the leader, or None if there is no route. When this value
         changes, commands may have been lost."""
 
     def send(self, command: bytes) -> bool:
@@ -103,7 +103,7 @@ class ReadIndices(Protocol):
 
     @property
     def fresh_as_of(self) -> float:
-        """The time up to which this copy includes every committed write."""
+        """This copy includes every write that was committed before this time."""
 
 
 class Situation(Protocol):
@@ -260,11 +260,11 @@ class Proposals:
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
         self.doubt = self.settled = object()
-        """`doubt` is replaced when a caller stops waiting for a write that may still be applied. When a read has found
-        out whether these writes are applied, it sets `settled` to the same object."""
+        """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
+        the outcome of all such writes is final, a read sets `settled` to that object."""
         self.intercept: Callable[[Write], bool] | None = None
-        """For tests of failures: a function that is called with each write. If it returns True, it has answered the
-        write itself, and the write is not queued."""
+        """For fault injection in tests: a function that is called with each write. If it returns True, it has answered
+        the write itself, and the write is not queued."""
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
@@ -307,7 +307,7 @@ class Proposals:
         return not write.sent
 
     def detach(self, write: Write, seconds: float) -> None:
-        """Let a write continue without its caller, for at most `seconds`."""
+        """Keep a write pending for at most `seconds`, although its caller no longer waits for it."""
         self.doubt = object()
         self.expire(write, seconds)
 
@@ -322,7 +322,7 @@ class Proposals:
 
     @property
     def keeps_large_result(self) -> bool:
-        """Whether all nodes keep a large result because no write has followed it (rule 8)."""
+        """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
         sizes = [
             len(each) if isinstance(each, bytes) else sum(map(len, each))
             for each in self._unacknowledged
@@ -333,7 +333,7 @@ class Proposals:
     # -- node's thread -------------------------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """Send new writes, and repeat those that may have been lost."""
+        """Send new writes, and resend those that may have been lost."""
         self.waiting = False  # reset it first: writes queued from now on set it again
         if self._left:
             self._expire_detached()
@@ -366,13 +366,13 @@ class Proposals:
         """Give up on detached writes whose deadline has passed."""
         now = self._engine.clock()
         while self._left:
-            first = heappop(self._left)  # take it out before looking at it: another thread may push an earlier one
+            first = heappop(self._left)  # pop instead of peeking: another thread may push an earlier deadline
             deadline, _, write = first
             if deadline > now and not write.answered:
                 heappush(self._left, first)
                 return
             if not write.answered:
-                self._abandon(write)  # there is a doubt about it already, or it changes nothing
+                self._abandon(write)  # no need to update `doubt`: `detach` did, or the write is a no-op
 
     def _gather(self) -> _Batch | None:
         writes: list[Write] = []
@@ -397,7 +397,7 @@ class Proposals:
         return self._begin_batch(writes)
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
-        """Make the next batch, or refuse the writes if there is no memory for it."""
+        """Create the next batch. If memory runs out, refuse the writes instead."""
         self._unacknowledged = []
         self._sequence += 1
         batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
@@ -526,7 +526,7 @@ class Proposals:
                 write.done()
 
     def _session_ended(self) -> None:
-        """Open another session, because this one was closed: too many other sessions were used more recently.
+        """Start a new session after the current one has been evicted as the least recently used.
 
         If this node has not installed a snapshot since it first sent a batch, it has seen every log entry since then.
         So if the batch has no answer, it was not applied and never will be, and its writes are sent again in the new
@@ -543,8 +543,8 @@ class Proposals:
             self._put_back(batch.writes)
 
     def on_snapshot_installed(self) -> None:
-        """Mark all batches in flight to be sent again. Some may have been applied already, but the snapshot has
-        replaced the log entries from which this node would have learned their results."""
+        """Mark all in-flight batches for resending. Some may have been applied already, but the snapshot has replaced
+        the log entries from which this node would have learned their results."""
         self._snapshots += 1
         self.unsent = True
         for batch in self._in_flight.values():
@@ -560,8 +560,8 @@ class Proposals:
         self._failure = failure
 
     def stop(self, failure: ReplidictError) -> None:
-        """Fail all writes, because the node is stopping. Writes that were never sent get the error `failure`. The
-        others get an error which says that they may have been applied."""
+        """Fail all writes, because the node is stopping. Writes that were never sent get the error `failure`. Writes in
+        flight get an error saying that they may have been applied."""
         self.refuse(failure)
         kind = StorageError if isinstance(failure, StorageError) else OutcomeUnknown
         unknown = kind(f"this write had been sent, and may or may not be applied: {failure}")

@@ -34,9 +34,9 @@ from replidict.version import OLDEST, THIS, Release
 #
 # Rules:
 #
-# 1. Only a leader appends a `Tick`: before an entry that needs the time, when the next deadline is due, and every ten
-#    seconds while there are deadlines. Without the `Tick` every ten seconds, a ttl could become much longer when all
-#    nodes are restarted.
+# 1. Only the leader appends a `Tick`. It does so before an entry that needs the time, when the next deadline is due,
+#    and every ten seconds while there are deadlines. Without the periodic `Tick`, restarting all nodes could greatly
+#    extend a ttl.
 # 2. A new leader continues from the time that the previous leader last reported, plus the time that has passed since
 #    then by its own clock. If the last `Tick` in its log has a later time, it continues from that. So an election
 #    neither shortens a ttl nor restarts it.
@@ -53,9 +53,9 @@ class ClockKeeper:
 
     def __init__(self, engine: Engine, machine: StateMachine) -> None:
         self._engine, self._machine = engine, machine
-        # The cluster's time when this node last learned it, and what this node's own clock showed at that moment.
+        # The last known cluster time, and the local time at which this node learned it.
         self._known = (machine.coordination.clock.now, engine.clock())
-        self._term = 0  # the last term that this node led
+        self._term = 0  # the last term in which this node was the leader
         self._ticked = 0  # the time in the last `Tick` in this leader's log
         self._expiring = 0  # the index of this leader's last `Tick` that removes anything
         engine.state.before_timed = self._note_time
@@ -138,12 +138,12 @@ class ClockKeeper:
 # Rules:
 #
 # 1. The leader raises the level with a command, once every other member (including learners) has answered the leader in
-#    the current term and runs a release that knows the new level. For level 2, no answers are needed, because every
-#    release that can join a cluster knows that level (`version.OLDEST`).
+#    the current term and runs a release that supports the new level. For level 2, no answers are needed, because every
+#    release that can join a cluster supports that level (`version.OLDEST`).
 # 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
 #    level allows. So in every log, the entry that raised the level comes before any command that needs it.
-# 3. A node whose file is marked for a level (see `storage.schema`) refuses nodes whose release does not know this
-#    level, and closes their connections. So no node gets an entry that it would misread, even if it was downgraded
+# 3. Once a node's file is marked with a level (see `storage.schema`), the node refuses and disconnects peers whose
+#    release does not support that level. So no node gets an entry that it would misread, even if it was downgraded
 #    after it had answered the leader.
 # 4. A write that needs a higher level waits only if the level may rise soon. Otherwise it fails at once, with an error
 #    that names the members that hold the level back.
@@ -163,8 +163,8 @@ class FeatureLevel:
         self.release = THIS
         self._engine = engine
         self.marked = 1
-        """The level for which this node's file was marked at the last `step`. If the file has been marked for a higher
-        level since then, connections to nodes with older releases must be closed before anything is sent."""
+        """The level recorded in this node's file as of the last `step`. If that level has risen since then, nodes with
+        older releases must be disconnected before anything is sent."""
         self._proposed = (0, 0)  # (term, level)
         self._term = 0
         self._news_at = engine.clock()  # when a member connected, or a new term began
@@ -175,7 +175,7 @@ class FeatureLevel:
         return self._engine.machine.level
 
     def meet(self, address: str, release: Release) -> str | None:
-        """Note the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
+        """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
         accepted."""
         engine = self._engine
         if (peer := engine.peers.get(address)) is not None:
@@ -211,7 +211,7 @@ class FeatureLevel:
                 engine.transport.addNode(peer.node)  # it may connect again once it is upgraded
 
     def _raise(self) -> None:
-        """Raise the level if all members know a higher one (rule 1)."""
+        """Raise the level if all members support a higher one (rule 1)."""
         engine = self._engine
         if engine.transfer.target is not None:
             return
@@ -298,7 +298,7 @@ class RaftNode(LocalNode):
         self.after_step: Callable[[], None] | None = None
         """Called at the end of each step, to send applied entries to attached processes."""
         self._background = arguments["background"]
-        self._has_snapshot = False  # whether a snapshot was under way at the end of the last full step
+        self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
         self.engine.on_outcome = self._on_outcome
         self.engine.on_snapshot_installed = self._on_snapshot_installed
@@ -344,8 +344,8 @@ class RaftNode(LocalNode):
         """Apply all log entries that are known to be committed, before the first read. If this node is the only voter,
         that means the whole log.
 
-        A node that was killed may have applied more entries than these, and readers may have seen the result. So
-        readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
+        The previous run may have applied more entries before it was killed, and readers may have seen their effects.
+        So readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
         that the copy is up to date.
         """
         engine = self.engine

@@ -32,7 +32,7 @@ from replidict.threads import in_node_thread
 #    gives up.
 # 3. When this node has applied the log up to the read index, the read continues on this node's own copy.
 # 4. The entry at the read index may be a `Tick` that is not committed yet. A `Tick` removes expired keys. Reads don't
-#    wait until it is applied, but continue as soon as these keys are hidden from readers. If the leader changes, the
+#    wait until it is applied: they continue as soon as those keys are hidden from readers. If the leader changes, the
 #    `Tick` may be lost, so the read index is requested again.
 # 5. Hiding keys changes neither the revision nor the locks. So `barrier` and `confirm` do wait until the `Tick` is
 #    applied.
@@ -45,7 +45,7 @@ the leader in the meantime, the read asks again at once."""
 
 class Read:
     """A waiting read. The node's thread calls `done` once, when the read may continue or has failed. If it has failed,
-    `error` is set. If `applied` is True, it is not enough that expired keys are hidden (rule 5)."""
+    `error` is set. If `applied` is True, the read also waits for a pending `Tick` to be applied (rule 5)."""
 
     __slots__ = ("abandoned", "applied", "done", "error")
 
@@ -104,7 +104,7 @@ class Reads:
         return bool(self.new) and self._engine.clock() >= self._retry_at
 
     def next_deadline(self) -> float:
-        """Return the time at which `step` must run to request a read index again."""
+        """Return the time at which `step` must run to retry the request for a read index."""
         return self._retry_at if self.new else float("inf")
 
     def step(self) -> None:
@@ -161,8 +161,8 @@ class Reads:
 
 # -- multi key reads --------------------------------------------------------------------------------------------------
 #
-# Reads several keys as they were at the same moment. Such a read does not block the thread that applies log entries,
-# and does not wait for it either.
+# Reads several keys as they were at the same moment. Such a read never blocks the thread that applies log entries, and
+# waits for it only briefly (see `PAUSES`).
 #
 # Rules:
 #
@@ -180,7 +180,7 @@ Result = TypeVar("Result")
 Find: TypeAlias = Callable[[str], Item | None]
 
 TRIES = 3
-"""How many times a read is tried on the dict itself before it uses a copy."""
+"""How many times a read is attempted on the live dict before it falls back to a copy."""
 
 PAUSES = 50
 """The maximum number of times that a read pauses to let the thread that applies log entries finish an entry. There must
@@ -307,9 +307,9 @@ def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item
 
 
 def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:
-    """Call `read` with the index of keys, and with a function that finds an item. `read` returns None if it can't use
-    the index now. It gets a temporary index of the keys that begin with `prefix` if the dict has changed during all
-    `TRIES` attempts, or if there is no index to use.
+    """Call `read` with the key index and a function that looks up an item. `read` returns None if it can't use the
+    index now. If the dict changes during all `TRIES` attempts or no index is available, fall back to a temporary index
+    of the keys that begin with `prefix`.
 
     Returns two values: the last revision that the result is sure to include, and the result.
     """
@@ -333,7 +333,7 @@ def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find]
 
 
 def _await_entry(machine: StateMachine) -> None:
-    """If a log entry is being applied, wait a moment for its end."""
+    """If a log entry is being applied, wait briefly for it to finish."""
     for _ in range(PAUSES):
         if machine.settled == machine.revision or in_node_thread():
             return
@@ -343,9 +343,8 @@ def _await_entry(machine: StateMachine) -> None:
 def _index(machine: StateMachine) -> KeyIndex | None:
     """Return the index of keys, and build it first if there is none.
 
-    If another call is already building the index, this call waits for it. Returns None if the wait takes too long. Also
-    returns None if this call must not wait, because it runs in a node's thread, or has itself interrupted the other
-    call, as a signal handler can.
+    If the index is already being built, wait for it, and return None on timeout. In two cases, return None without
+    waiting: in a node's thread, and in code that has interrupted the build, such as a signal handler.
     """
     index = machine.key_index
     if index is None or not index.filled:
@@ -370,8 +369,8 @@ def _index(machine: StateMachine) -> KeyIndex | None:
 
 
 class Changed(BaseException):
-    """Ends the body of a transaction that would otherwise see two different states of the dict. `except Exception` does
-    not catch it."""
+    """Aborts the body of a transaction that would otherwise see two different states of the dict. `except Exception`
+    does not catch it."""
 
 
 class ReadSet:
@@ -385,8 +384,8 @@ class ReadSet:
         self._machine = SubMap(machine, prefix) if prefix else machine
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
-        """The keys that others have changed since the transaction read them, or None if no change was noticed. The list
-        is empty if the transaction depends on the whole dict, and only keys that it has not read have changed."""
+        """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
+        list means that only other keys have changed, but the transaction depends on the whole dict."""
         self.revision = machine.settled
         """The revision of the state that all reads see."""
         self._readable = machine.readable
@@ -445,8 +444,7 @@ class ReadSet:
         return seen if isinstance(seen, bytes) else seen.key
 
     def found(self, key: Hashable) -> bytes | None:
-        """Encode a key in order to look it up. Returns None if the dict can't contain a key that is equal to this one
-        (see `found_key`)."""
+        """Encode a key for a lookup. Returns None if the dict can't contain an equal key (see `found_key`)."""
         return self.encoded(key) if type(key) is str else found_key(self._full(key), self._options)
 
     def everything(self) -> Mapping[Hashable, Item]:

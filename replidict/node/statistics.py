@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from math import frexp, ldexp
 
 INTERVAL = 2.0
-"""The length of the intervals for which the numbers are kept, in seconds."""
+"""The length of one sampling interval, in seconds."""
 
 INTERVALS = 150
 """How many intervals are remembered. Together, they cover five minutes."""
@@ -22,8 +22,8 @@ INTERVALS = 150
 ELECTIONS = 8
 """How many elections are remembered."""
 
-# To count writes by duration, the range from each power of two to the next is divided into this many steps. This makes
-# the percentiles accurate to 5 %.
+# The histogram of write latencies has this many buckets between one power of two and the next. This makes the
+# percentiles accurate to 5 %.
 _STEPS = 16
 
 
@@ -38,10 +38,10 @@ class Counted:
     """How many writes by any node changed the dict. They are counted when this node applies them."""
 
     p50: float | None
-    """The median duration of the writes by this node's callers, in seconds, or None if there were none."""
+    """The median latency of the writes made through this node, in seconds, or None if there were none."""
 
     p99: float | None
-    """The 99th percentile of these durations."""
+    """The 99th percentile of the same latencies."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Recent:
     """How many intervals are remembered."""
 
     known: int
-    """For how many of these intervals the node has been running."""
+    """The number of intervals that the node has been running, at most `intervals`."""
 
     counted: tuple[Counted, ...]
     """The intervals in which something happened, oldest first."""
@@ -91,7 +91,7 @@ class Statistics:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._first = int(clock() / INTERVAL)
-        self._told = self._first - 1  # the last interval whose times were reported
+        self._told = self._first - 1  # the last interval whose latencies were reported
         self._revision = 0
         self._led: tuple[int, str | None] = (0, None)
         self._intervals: deque[_Interval] = deque(maxlen=INTERVALS)
@@ -156,7 +156,7 @@ class Statistics:
 
 
 def _percentile(took: dict[int, int], share: float) -> float | None:
-    """Return the time within which this share of the writes was answered, or None if there were no writes."""
+    """Return the latency at quantile `share` (from 0 to 1), or None if there were no writes."""
     left = share * sum(took.values())
     for step in sorted(took):
         left -= took[step]

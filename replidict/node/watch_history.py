@@ -1,4 +1,4 @@
-"""Keeps the most recent changes in memory for watches, and wakes the watchers that a new change concerns."""
+"""Keeps the most recent changes in memory for watches, and wakes the watchers affected by a new change."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from replidict.machine.state_machine import StateMachine
 
 # -- watcher wakeups --------------------------------------------------------------------------------------------------
 #
-# An index of the watchers by key and prefix, so that a change wakes only the watchers that it concerns.
+# An index of the watchers by key and prefix, so that a change wakes only the watchers that it affects.
 #
 # Rules:
 #
@@ -35,7 +35,7 @@ from replidict.machine.state_machine import StateMachine
 class Interest:
     """Which changes a watcher wants: changes to one key, changes to all str keys with a certain prefix, or all changes.
 
-    Keys are compared by their places (see `machine.equality`), so the same keys are equal here as in a `dict`.
+    Keys are compared by their places (see `machine.equality`), so key equality works as in a `dict`.
     """
 
     key: frozenset[Hashable] | None = None
@@ -71,8 +71,8 @@ class Waiters:
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     def arm(self, waiter: Cursor) -> None:
-        """Have the node wake a cursor at the next change that concerns it. After this call, the caller must look for
-        changes once more, or it may miss some."""
+        """Register a cursor to be woken by the next matching change. The caller must then check for changes again, or
+        it may miss some."""
         self.queue.append(waiter)
 
     def wake_all(self) -> None:
@@ -107,8 +107,8 @@ class Waiters:
         return self._of_all, None
 
     def find(self, changes: Sequence[KeyChange], number: int) -> None:
-        """Find the waiters that these changes concern. The changes are in the piece with this `number`, which readers
-        can already see."""
+        """Find the waiters affected by these changes. `number` identifies the piece that contains the changes, and that
+        piece is already visible to readers."""
         if self._of_all:
             self._tell(self._of_all.pop(None), number)
         unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
@@ -124,15 +124,15 @@ class Waiters:
                         self._tell(self._of_prefix.pop(key[:length]), number)
 
     def _unconcerned_by(self, removal: Removal) -> int:
-        """Count the watched keys and prefixes that a removal can't concern. Returns 0 if looking at the removed keys is
-        quicker."""
+        """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
+        removed keys one by one."""
         if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
             return 0
         keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
         return keys + sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
 
     def find_all(self, number: int) -> None:
-        """Find all waiters, because changes were dropped. `number` is the number of the missing piece."""
+        """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
         for groups in (self._of_all, self._of_key, self._of_prefix):
             for waiting in groups.values():
                 self._tell(waiting, number)
@@ -165,7 +165,7 @@ class Waiters:
 #    missing knows why.
 # 3. A cursor arms its waiter first and then looks for changes. The node's thread adds changes first and then looks for
 #    waiters. So no change is missed.
-# 4. A cursor raises `HistoryLost` only if some of the dropped changes concern its watcher, or might concern it.
+# 4. A cursor raises `HistoryLost` only if a dropped change is, or might be, relevant to its watcher.
 
 
 PIECE_BYTES = 180
@@ -187,7 +187,7 @@ class History:
         """The history is empty at first, and begins after the current revision of `machine`."""
         self.oldest = self.newest = self.announced = machine.revision
         """Three revisions. The history contains the changes after `oldest`, up to and including `newest`. All watchers
-        that changes up to `announced` concern have been woken, or will be at the end of this step."""
+        affected by changes up to `announced` have been woken, or will be at the end of this step."""
         self.waiters = Waiters()
         self._machine = machine
         self._most_entries, self._most_bytes = most_entries, most_bytes
@@ -235,7 +235,7 @@ class History:
         self.newest = self.announced = revision
 
     def _keep(self, changes: Sequence[KeyChange]) -> None:
-        """Add changes as one or more pieces, and find the watchers that they concern."""
+        """Add changes as one or more pieces, and find the affected watchers."""
         size = PIECE_BYTES + CHANGE_BYTES * len(changes)
         # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
         # replaces it, it is counted as the `previous` value of that change.
@@ -299,8 +299,8 @@ class History:
 
 
 class Found(NamedTuple):
-    """The changes of one revision that concern the watcher. They are among the items `[start:stop]` of the piece with
-    the number `piece`."""
+    """The changes of one revision that are relevant to the watcher. They are among the items `[start:stop]` of piece
+    number `piece`."""
 
     revision: int
     changes: Sequence[KeyChange]
@@ -315,8 +315,7 @@ class Cursor:
     def __init__(self, history: History, interest: Interest, wake: Callable[[], object], after: int) -> None:
         """Read the changes after the revision `after`. Raises `HistoryLost` if they were dropped.
 
-        `wake` is called when there are new changes, by the node's thread, and when the cursor is closed. It must not
-        block or raise an exception.
+        The node's thread calls `wake` when there are new changes. `close` calls it, too. It must not block or raise.
         """
         self.interest, self.wake = interest, wake
         self.revision = after
@@ -337,14 +336,13 @@ class Cursor:
 
     @property
     def inherited(self) -> bool:
-        """Whether the process that this one was forked from opened this cursor."""
+        """Whether this cursor was opened by the parent process, before a fork."""
         return self._process != process_id()
 
     def read(self) -> Found | None:
-        """Return the next changes that concern the watcher, or None if there are none. All of them have the same
-        revision.
+        """Return the next relevant changes, all from the same revision, or None if there are none.
 
-        Until `passed` is called, each call returns the same changes or, if they were dropped, raises `HistoryLost`.
+        Until `passed` is called, each call returns the same changes. Raises `HistoryLost` if they were dropped.
         """
         while True:
             if self._next is None:
@@ -353,7 +351,7 @@ class Cursor:
                 if first is None:
                     self.revision = max(self.revision, announced)
                     return None
-                self._next = (first, 0)  # no earlier change concerns the watcher
+                self._next = (first, 0)  # no earlier change is relevant to the watcher
             found = self._look(self.revision, *self._next)
             if found is not None:
                 return found
@@ -382,8 +380,7 @@ class Cursor:
         self._next, self.revision = following, revision
 
     def _look(self, past: int, number: int, at: int) -> Found | None:
-        """Find the first changes after revision `past` that concern the watcher. If there are none, arm the cursor and
-        return None."""
+        """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
         history, covers = self._history, self.interest.covers
         while True:
             end = history.end
@@ -428,7 +425,7 @@ class Cursor:
 
 
 def from_elsewhere(revision: int, history: History) -> HistoryLost:
-    """Return the error for a reader that wants to continue after a revision that this cluster never had."""
+    """Return the error for a reader that wants to resume from a revision that this cluster has not reached."""
     return HistoryLost(
         f"revision {revision} is from another cluster, because this one is only at {history.newest}: begin with a "
         "snapshot, or watch with resync=True",
