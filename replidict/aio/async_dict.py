@@ -157,7 +157,7 @@ class AsyncWriting(AsyncInternals[K, V]):
     async def update(  # type: ignore[misc]  # mypy assumes that `values` may contain `other`
         self, other: Any = (), /, **values: Any
     ) -> None:
-        """Store many values as one command: readers see all of them or none.
+        """Store many values in one command: readers see all of them or none.
 
         If the values don't fit into one command, they are split (see `ReplicatedDict.update`). Cancelling the call does
         not cancel a command that was already sent, but the remaining commands are not sent.
@@ -167,14 +167,14 @@ class AsyncWriting(AsyncInternals[K, V]):
 
     @with_options(WriteOptions)
     async def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
-        """Store many values as one command, with the options of `set`. Returns the revision of this write.
+        """Store many values in one command, with the options of `set`. Returns the revision of this write.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
         """
         return await self._calls.make(self._operations.set_many(pairs, *checked(self, options)))
 
     async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
-        """Remove many keys as one command. Returns how many were present.
+        """Remove many keys in one command. Returns how many were present.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
         """
@@ -468,8 +468,8 @@ class AsyncDict(
     async def members(self) -> tuple[Member, ...]:
         """Return the members of the cluster. See `ReplicatedDict.members`.
 
-        This method runs in a separate thread, and so do `backup`, `close` and the methods that change the cluster. If a
-        call is cancelled, it waits until its thread has finished, and then raises `CancelledError`.
+        This method runs in a separate thread, as do `backup`, `close` and the methods that change the cluster. A
+        cancelled call waits for its thread to finish, and then raises `CancelledError`.
         """
         return await in_thread(self.sync.members)
 
@@ -504,7 +504,7 @@ class AsyncDict(
 async def catch_up(
     a: AsyncDict[Any, Any], linearizable: bool = False, max_staleness: float | None = None, timeout: float | None = None
 ) -> None:
-    """Wait until this node's copy is as recent as `get` with these arguments demands, without reading a value."""
+    """Wait for this node's copy to catch up, as `get` would with these arguments, but don't read a value."""
     await a._catch_up(linearizable, max_staleness, timeout)
 
 
@@ -534,7 +534,7 @@ def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Ret
 
 @_with_arguments_of(ReplicatedDict)
 def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
-    """Open a dict for coroutines: `async with replidict.aio.open(path, ...) as a`.
+    """Open a dict for use with asyncio: `async with replidict.aio.open(path, ...) as a`.
 
     Neither opening nor closing blocks the event loop. If opening is cancelled, the dict is closed before
     `CancelledError` is raised.

@@ -59,7 +59,7 @@ class Inbox:
         """Queue a bell that has rung, and schedule `_empty` in the event loop. Thread-safe."""
         self._rung.append(bell)
         # Check `_scheduled` only after appending the bell. `_empty` resets `_scheduled` first and then looks for
-        # more bells, so none is overlooked.
+        # more bells, so none is missed.
         if not self._scheduled:
             self._scheduled = True
             self._step_end.call(self._wake)
@@ -107,14 +107,14 @@ class Bell:
         self._inbox.put(self)
 
     def hear(self) -> None:
-        """Wake the waiting coroutine, unless it has already seen the ring. Runs in the event loop."""
+        """Wake the waiting coroutine, unless it has already consumed the notification. Runs in the event loop."""
         if self.rung and self._waiting is not None:
             _wake(self._waiting)
 
     def forget(self) -> None:
         """Drop the reference to the waiting coroutine, because its event loop is closed.
 
-        The coroutine will never run again. It gives up its requests when it is garbage-collected, so this reference
+        The coroutine will never run again. Its requests are withdrawn when it is garbage-collected, so this reference
         must not keep it alive.
         """
         self._waiting = None
@@ -133,12 +133,12 @@ class Bell:
             try:
                 await waiting
             finally:
-                if self._waiting is waiting:  # otherwise this call was cancelled, and another one is waiting
+                if self._waiting is waiting:  # otherwise this call was cancelled, and a newer call is waiting
                     self._waiting = None
                 if timer is not None:
                     timer.cancel()
         if self.rung:
-            self.rung = False  # Reset before the caller checks for results, so that no later ring is missed.
+            self.rung = False  # Reset before the caller checks for results, so that no wakeup is lost.
             return True
         return False
 
@@ -150,18 +150,18 @@ def _wake(waiting: asyncio.Future[None]) -> None:
 
 # -- calls ------------------------------------------------------------------------------------------------------------
 #
-# `Calls` submits writes and linearizable reads, and waits for them. It does for coroutines what `node.calls` does for
-# threads.
+# `Calls` submits writes and linearizable reads, and waits for them. It is the asyncio counterpart of
+# `node.calls`.
 #
 # Rules:
 #
 # 1. A cancelled call stops waiting at once and raises `CancelledError`. Rule 3 is the exception.
-# 2. Cancelling a call does not cancel its write. The write is applied, or given up after its timeout.
+# 2. Cancelling a call does not cancel its write. The write stays pending until it is applied or times out.
 # 3. A call that runs in a thread waits until that thread has finished, even if the call is cancelled.
 
 
 class Calls:
-    """Submits requests to one dict's node for coroutines, which may run in different event loops."""
+    """Submits requests from coroutines to one dict's node. The coroutines may run in different event loops."""
 
     def __init__(self, d: Internals[Any, Any]) -> None:
         self.dict, self._host, self.timeout = d, d._host, d._timeout
@@ -174,7 +174,7 @@ class Calls:
 
     async def copied(self, seconds: float | None = None) -> LocalNode:
         """Return the node. In an attached process, first wait until its copy is loaded, without blocking the event
-        loop. `seconds` is the maximum time to wait. By default, this waits as long as plain reads do."""
+        loop. `seconds` is the timeout, which defaults to that of plain reads."""
         node = self._host.bare_node
         if isinstance(node, AttachedCopy):
             return await self.shown(node.patience if seconds is None else seconds)
@@ -273,7 +273,7 @@ class Calls:
 
 
 async def in_thread(function: Callable[[], Returned]) -> Returned:
-    """Run a blocking function in a thread of its own, and return its result (rule 3)."""
+    """Run a blocking function in a dedicated thread, and return its result (rule 3)."""
     outcome: Future[Returned] = Future()
 
     def run() -> None:
@@ -316,8 +316,8 @@ async def ended(future: asyncio.Future[Any], seconds: float | None = None) -> No
 
 
 def _shielded() -> AbstractContextManager[object]:
-    """Return a context in which anyio does not cancel the task. Otherwise, anyio would cancel it in every iteration of
-    the event loop, which would keep a CPU busy."""
+    """Return a context that shields the task from anyio's cancellation. Otherwise, anyio would cancel the task in every
+    iteration of the event loop, causing a busy loop."""
     anyio: Any = sys.modules.get("anyio")
     return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 

@@ -46,7 +46,7 @@ async def obtain(
 
 
 async def make_waits(waits: Generator[float | None, bool, Returned], bell: Bell) -> Returned:
-    """Run a generator such as `acquire_steps` to its end, and return its result. Each time the generator yields a
+    """Run a generator such as `acquire_steps` to completion, and return its result. Each time the generator yields a
     timeout, wait until `bell` rings or the timeout expires."""
     try:
         left = next(waits)
@@ -62,8 +62,8 @@ class Lock(OpenLock):
     """A lock or a semaphore for the whole cluster. It has the methods of `asyncio.Lock`, but `release` must be awaited.
 
     `async with lock as held:` raises `LockTimeout` if the lock can't be acquired within the dict's timeout. If the lock
-    was lost during the block, the end of the block raises `LockLost`, unless the block itself raised an error. Several
-    tasks and event loops may share one `Lock` object. They exclude each other just as different processes do.
+    was lost during the block, `LockLost` is raised on exit, unless the block itself raised an error. Several tasks and
+    event loops may share one `Lock` object. They contend for the lock just as separate processes do.
 
     Example:
         >>> lock = a.lock("report")
@@ -87,8 +87,8 @@ class Lock(OpenLock):
         released if it has already been granted.
 
         Returns:
-            Whether the lock was acquired. If not, another holder has it, or no majority could be reached, and the
-            request is withdrawn.
+            Whether the lock was acquired. False means that someone else holds it or that no majority was reachable. In
+            both cases, the request is withdrawn.
 
         Raises:
             ValueError: `timeout` is invalid.
@@ -107,7 +107,7 @@ class Lock(OpenLock):
     async def release(self) -> None:
         """Release the lock or permit that this task acquired most recently.
 
-        If this task holds none, the one that another task acquired most recently is released. The call waits until the
+        If this task holds none, the most recent acquisition by another task is released. The call waits until the
         release is applied, up to the dict's timeout. Cancelling the call does not cancel the release.
 
         Raises:
@@ -190,11 +190,11 @@ class Leadership(Unpicklable):
     """A candidate for leadership: a task that waits for a lock, and awaits `work(held)` while it holds the lock.
 
     - If the lock is lost, the work is cancelled, and the candidate waits for the lock again.
-    - If the work returns while the lock is held, the lock is released and the candidate ends.
+    - If the work returns while the lock is held, the lock is released and the task exits.
     - If the work raises an error, the error is logged and kept in `error`, and the lock is released. The candidate then
-      tries again: at once if the lock was lost, otherwise after a pause, which grows with each failure.
+      retries: immediately if the lock was lost, otherwise with increasing backoff.
 
-    The candidate also ends when `stop` is called, or at the end of its `async with` block.
+    The task also exits when `stop` is called, or at the end of the `async with` block.
     """
 
     _instead = "open the directory there with share=True, and call run_as_leader() there"
@@ -203,8 +203,8 @@ class Leadership(Unpicklable):
         self._calls, self._wanted, self._work = calls, wanted, work
         self._held: Held | None = None
         self.error: Exception | None = None
-        """The error that ended this candidate, or else the most recent error that the work raised. None if there was no
-        error."""
+        """The error that stopped this candidate, if any. Otherwise, the most recent error that the work raised, or
+        None."""
         self._task = asyncio.get_running_loop().create_task(self._stand(), name=f"candidate {wanted.name}")
 
     @property
@@ -213,7 +213,7 @@ class Leadership(Unpicklable):
         return is_held(self._held)
 
     async def stop(self) -> None:
-        """End this candidate: cancel its work, wait until the work has ended, and release the lock.
+        """Stop this candidate: cancel its work, wait for the work to finish, and release the lock.
 
         If the work is still running after the dict's timeout, the lock is released anyway. Idempotent.
         """
@@ -221,10 +221,9 @@ class Leadership(Unpicklable):
         await ended(self._task)
 
     async def wait(self) -> None:
-        """Wait until this candidate has ended.
+        """Wait until this candidate's task has exited.
 
-        It ends when its work is done, when `stop` is called, when the node stops, or when its request for the lock
-        fails.
+        The task exits when the work is done, `stop` is called, the node stops, or the lock request fails.
         """
         await asyncio.wait([self._task])
 
@@ -239,7 +238,7 @@ class Leadership(Unpicklable):
         while True:
             bell = self._calls.bell()
             try:
-                node = await self._calls.copied(inf)  # however long it takes, as for the lock
+                node = await self._calls.copied(inf)  # no timeout, as when waiting for the lock
                 held = await obtain(node, self._calls.dict, bell, self._wanted, None)
             except ClosedError:
                 return
@@ -293,8 +292,8 @@ class Leadership(Unpicklable):
         await result
 
     def _outcome(self, work: asyncio.Task[None], held: Held) -> bool | None:
-        """Return None if the work is done, so that the candidate ends. Otherwise, return True if the work failed while
-        the candidate held the lock, or False if the lock was lost or the work was cancelled."""
+        """Return None if the work is done and the task should exit, True if the work failed while the lock was held,
+        and False if the lock was lost or the work was cancelled."""
         if work.cancelled():
             return False
         error = work.exception()

@@ -91,7 +91,7 @@ class Job(TakenJob[V]):
             try:
                 await self.done()
             except BaseException:
-                self._leave(failed=True)  # otherwise the job would stay with this worker
+                self._leave(failed=True)  # otherwise this worker would keep holding the job
                 raise
 
 
@@ -118,8 +118,8 @@ class Queue(OpenQueue[V]):
     def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[V]]:
         """Take the first free job: `job = await jobs.get()`, or `async with jobs.get() as job`.
 
-        If the call is cancelled just after it has taken a job, the job is given back, just as when an `async with`
-        block raises an error. See `replidict.Queue.get` for arguments and errors.
+        If the call is cancelled after it has taken a job, the job is given back, as it is when an `async with` block
+        raises an error. See `replidict.Queue.get` for arguments and errors.
         """
         return Taking(lambda: self._take(block, timeout))
 

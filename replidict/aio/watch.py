@@ -15,12 +15,12 @@ from replidict.node.arguments import seconds_of
 from replidict.threads import Call
 
 AT_ONCE = 32
-"""One in this many calls to `next` lets other tasks run first. All other calls return immediately if there is
+"""`next` yields to the event loop once in this many calls, so that other tasks can run even if there is always
 something to read."""
 
 
 class WaitingIterator(OpenIterator[Given]):
-    """The base class of `Watch` and `Following`. An object that is garbage-collected is closed."""
+    """The base class of `Watch` and `Following`. An instance is closed when it is garbage-collected."""
 
     def __init__(self, d: AsyncInternals[Any, Any]) -> None:
         super().__init__(d)
@@ -95,7 +95,7 @@ class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
             revision of this node's copy.
 
         Raises:
-            HistoryLost: This node no longer has the next change in memory. Not raised with `resync=True`.
+            HistoryLost: The next change is no longer in this node's memory. Not raised with `resync=True`.
             ClosedError: The watch or the dict is closed.
             StorageError: The node has stopped.
             DecodingError: This machine can't decode a value; the next call tries the same change again.
@@ -106,8 +106,8 @@ class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
     async def _wait(self, seconds: float | None) -> bool:
         if not self._reader.wants_state:
             return await super()._wait(seconds)
-        looking = self._looking or self._begin_to_look()  # a cancelled call may have begun
-        # Once the copy can be read, the node's thread answers soon, even if no time is left.
+        looking = self._looking or self._begin_to_look()  # a cancelled call may have left one pending
+        # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
         if not looking.done() and not await super()._wait(None if self._node.copied else seconds):
             return False
         if looking.done():

@@ -13,7 +13,7 @@ import heapq
 from enum import IntEnum
 
 LATEST = 2**62
-"""The latest time that the clock can show, in milliseconds. No deadline is later."""
+"""The clock's maximum value, in milliseconds. Deadlines are capped at this value."""
 
 
 class Kind(IntEnum):
@@ -30,7 +30,7 @@ class ClusterClock:
     def __init__(self) -> None:
         self.now = 0
         self.deadlines: dict[tuple[Kind, int], int] = {}
-        self._heap: list[tuple[int, Kind, int]] = []  # may contain deadlines that are no longer in `deadlines`
+        self._heap: list[tuple[int, Kind, int]] = []  # may contain stale entries that are not in `deadlines`
 
     @property
     def next_deadline(self) -> int | None:
@@ -42,7 +42,7 @@ class ClusterClock:
 
     @property
     def none_before(self) -> int:
-        """A time before which no deadline passes. Any thread may read this."""
+        """A lower bound for the earliest deadline. Thread-safe."""
         first = self._heap[:1]
         return first[0][0] if first else LATEST
 
@@ -60,7 +60,7 @@ class ClusterClock:
     def due(self, milliseconds: int) -> list[tuple[Kind, int]]:
         """Return the deadlines that `advance` would remove, in order."""
         heap, found, places = self._heap, set[tuple[int, Kind, int]](), [0]
-        for place in places:  # no item of the heap is earlier than the one above it
+        for place in places:  # in a heap, no item is earlier than its parent
             if place < len(heap) and heap[place][0] <= milliseconds:
                 found.add(heap[place])
                 places += (2 * place + 1, 2 * place + 2)

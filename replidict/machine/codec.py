@@ -31,14 +31,14 @@ from replidict.machine.decoding import MALFORMED, MAX_DEPTH, SAFETY, ValueBuilde
 
 
 LARGE = 64 * 1024
-"""A str or bytes of at least this length is encoded with `encode_large`. So is a batch of writes whose total size is at
-least this many bytes."""
+"""`encode_large` is used for a str or bytes of at least this length, and for a batch of writes of at least this many
+bytes."""
 
 _encode_into = Encoder().encode_into
 
 
 def encode_large(value: object) -> bytes:
-    """Encode like `Encoder.encode`, but if there is too little memory, raise `MemoryError` instead of crashing."""
+    """Encode like `Encoder.encode`, but raise `MemoryError` instead of crashing if memory runs out."""
     buffer = bytearray()
     _encode_into(value, buffer)
     return bytes(buffer)
@@ -46,7 +46,7 @@ def encode_large(value: object) -> bytes:
 
 # -- codec ------------------------------------------------------------------------------------------------------------
 #
-# `Codec`, and the default codec, which converts keys and values to bytes (MessagePack) and back, without pickle.
+# The `Codec` protocol, and the default codec, which converts keys and values to MessagePack and back without pickle.
 #
 # Rules:
 #
@@ -55,9 +55,9 @@ def encode_large(value: object) -> bytes:
 #    is one exception: a tzinfo with a fixed offset comes back as a `timezone`, whatever its class.
 # 2. Pure. The bytes depend on the value alone: not on the hash seed, the decimal context or the order in which a set
 #    happens to iterate. A dict's order is part of its value, so it is part of the bytes.
-# 3. Safe. Decoding any bytes returns a value of the types below or raises `EncodingError`. It calls only the
-#    constructors of these types, and allocates memory in proportion to the input.
-# 4. Stable. Nodes have this format on disk. New extension codes may be added, but codes are never changed or reused.
+# 3. Safe. Whatever the input, decoding either returns one of the types below or raises `EncodingError`. It calls only
+#    the constructors of these types, and allocates memory in proportion to the input.
+# 4. Stable. Nodes store this format on disk. New extension codes may be added, but codes are never changed or reused.
 #
 # An encoded value is one MessagePack object. MessagePack itself has types for these values:
 #
@@ -65,17 +65,17 @@ def encode_large(value: object) -> bytes:
 # - an int from -2**63 to 2**64 - 1,
 # - a str without lone surrogates,
 # - a list,
-# - a dict whose keys all belong to the first three groups. It keeps its order.
+# - a dict whose keys are all among the scalars above. Its order is preserved.
 #
 # All other values are extensions:
 #
 #     code  type        payload ("items" is a MessagePack array of encoded values)
 #     1     int         two's complement, big-endian, in as few bytes as possible; only outside the range above
-#     2     str         UTF-8, with lone surrogates encoded like other code points; only for a str that has any
+#     2     str         UTF-8, with lone surrogates encoded like other code points; only for a str that has them
 #     3     tuple       items
 #     4     set         items, sorted by their encoded bytes
 #     5     frozenset   items, sorted by their encoded bytes
-#     6     dict        items: alternating keys and values; only for a dict with keys that the list above excludes
+#     6     dict        items: alternating keys and values; only if a key is not one of the scalars above
 #     7     Decimal     its str() in capitals, ASCII
 #     8     datetime    items: year, month, day, hour, minute, second, microsecond, fold, zone
 #     9     date        items: year, month, day
@@ -144,10 +144,10 @@ class Codec(Protocol):
 
 
 def encode(value: Any, /) -> bytes:
-    """Encode a value. It may consist of the types that are listed at the beginning of this section, nested up to
-    `MAX_DEPTH` containers deep.
+    """Encode a value. The supported types are listed at the beginning of this section. Containers may be nested up to
+    `MAX_DEPTH` levels deep.
 
-    Raises `EncodingError`, which says what was refused, where in the value it is and what to do instead.
+    Raises `EncodingError` otherwise. The message names the unsupported part and its path, and suggests a fix.
     """
     kind = type(value)
     if kind is str or kind is int or kind in _NATIVE:
@@ -166,7 +166,7 @@ def encode(value: Any, /) -> bytes:
 
 
 def encode_all(values: Sequence[Any], /) -> list[bytes]:
-    """Encode each value as `encode` does. This function is faster if all values are str, or all are numbers."""
+    """Encode each value as `encode` does. This function is faster if the values are all str or all numbers."""
     kinds = set(map(type, values))
     if (kinds <= _TEXTS and max(map(len, values), default=0) < LARGE) or kinds <= _NUMBERS:
         try:
@@ -191,7 +191,7 @@ def decode(data: bytes, /) -> Any:
 
 
 def encode_key(key: Any, /) -> bytes:
-    """Encode a key. Raises `EncodingError` if a part of it is not hashable, or is NaN or a time with a `ZoneInfo`.
+    """Encode a key. Raises `EncodingError` if it contains an unhashable value, NaN, or a time with a `ZoneInfo`.
 
     NaN never equals itself, so it could not be found again. Whether a datetime with a `ZoneInfo` equals another one
     depends on the machine's time zone database, so nodes could disagree on which keys are the same.
@@ -209,7 +209,7 @@ def encode_key(key: Any, /) -> bytes:
 
 
 def decode_key(data: bytes, /) -> Hashable:
-    """Decode a key. Raises `EncodingError` for bytes that `encode_key` did not return."""
+    """Decode a key. Raises `EncodingError` if the bytes are not an encoded key."""
     key = decode(data)
     if type(key) is not str:
         _check_key(key)
@@ -234,7 +234,7 @@ def quick_decoder(codec: Codec, /) -> Callable[[bytes], Any]:
 
 
 # Encoding. `_wire` copies the value into MessagePack's types and extensions, and checks every part of the copy. So
-# another thread that changes the value meanwhile can't add an unchecked part.
+# even if another thread modifies the value concurrently, nothing unchecked is encoded.
 
 _NATIVE: Final = frozenset({type(None), bool, float, bytes})
 _TEXTS: Final = frozenset({str, bytes})
@@ -369,15 +369,15 @@ def _fixed_offset(time: dt.time | dt.datetime, zone: dt.tzinfo) -> dt.timedelta 
         return None
 
 
-# The bytes with which a datetime (extension 8) or a time (extension 10) begins.
+# Matches the header of an encoded datetime (extension 8) or time (extension 10).
 _MAY_NAME_A_ZONE: Final = re.compile(rb"(?:[\xd4-\xd8]|\xc7.|\xc8..|\xc9....)[\x08\x0a]", re.DOTALL)
 
 
 def is_portable(data: bytes) -> bool:
     """Whether every machine can decode these bytes. A machine can't decode a `ZoneInfo` if it lacks that time zone.
 
-    This function only looks for bytes that could be the beginning of a datetime or time, so it also returns False for
-    many values that every machine can decode.
+    The check is conservative: it only searches for bytes that look like the header of a datetime or time, so it also
+    returns False for many portable values.
     """
     return _MAY_NAME_A_ZONE.search(data) is None
 
@@ -440,8 +440,8 @@ def _check_key(key: Any) -> None:
 
 
 def why_no_key(part: Any, kind: type) -> str | None:
-    """Return the reason why this value can't be a key or a part of one, or None if it can. For a tuple or frozenset,
-    the caller must check each part instead."""
+    """Return why this value is not allowed in a key, or None if it is allowed. The caller must check the elements of a
+    tuple or frozenset separately."""
     if kind in _UNHASHABLE:
         return f"a key can't hold a {_name(kind)}, which is not hashable; use a tuple, frozenset or bytes"
     if (kind is float and part != part) or (kind is Decimal and part.is_nan()):
@@ -466,7 +466,7 @@ def value_of(decode: Callable[[bytes], Any], key: object, data: bytes) -> Any:
         return decode(data)
     except MemoryError:
         raise
-    except Exception as error:  # including KeyError, which the program would take for a missing key
+    except Exception as error:  # including KeyError, which the program would mistake for a missing key
         # `format_exception_only` works even if str(error) raises.
         why = str(error) if isinstance(error, EncodingError) else "".join(format_exception_only(error)).strip()
         raise DecodingError(

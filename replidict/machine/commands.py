@@ -44,7 +44,7 @@ class SetDefault(_Operation, frozen=True, tag=3):
 
 
 class Delete(_Operation, frozen=True, tag=4):
-    """Remove a key. Returns whether it was there."""
+    """Remove a key. Returns whether it was present."""
 
     key: bytes
 
@@ -98,10 +98,10 @@ class Remove(_Operation, frozen=True, tag=40):
 
 
 class Take(_Operation, frozen=True, tag=41):
-    """Remove a key or, if `key` is None, the key that was inserted last. The key stays if some machine may be unable to
-    decode its value (see `codec.is_portable`).
+    """Remove a key or, if `key` is None, the key that was inserted last. The key is not removed if its value might not
+    be decodable on every machine (see `codec.is_portable`).
 
-    Returns [key, value] if the key was removed, False if it stayed, or None if there was nothing to remove.
+    Returns [key, value] if the key was removed, False if it was kept, or None if there was nothing to remove.
     """
 
     key: bytes | None = None
@@ -114,7 +114,7 @@ class DeletePrefix(_Operation, frozen=True, tag=42):
 
 
 class Increment(_Operation, frozen=True, tag=31):
-    """Add `by` to the number under a key, or to `default` if the key is absent.
+    """Add `by` to the value of a key, or to `default` if the key is absent.
 
     Returns the new value, None if the two values can't be added, or False if their sum can't be stored. `by` and
     `default` are encoded with the built-in codec.
@@ -140,8 +140,8 @@ class Rewrite(_Operation, frozen=True, tag=32):
 
 
 class Append(_Operation, frozen=True, tag=44):
-    """Append a value to a stream, under the stream's next number. Returns that number. If the stream then has more than
-    `keep` entries, the oldest ones are removed."""
+    """Append a value to a stream, and return the new entry's number. If the stream then has more than `keep` entries,
+    the oldest ones are removed."""
 
     prefix: str
     value: bytes
@@ -149,8 +149,8 @@ class Append(_Operation, frozen=True, tag=44):
 
 
 class PutJob(_Operation, frozen=True, tag=45):
-    """Add a job to a queue, under the queue's next number. Returns that number. Jobs with a lower `priority` come
-    first. No worker gets this job until `rest_ms` milliseconds have passed."""
+    """Add a job to a queue, and return the job's number. Jobs with a lower `priority` come first. The job becomes
+    available after `rest_ms` milliseconds."""
 
     prefix: str
     value: bytes
@@ -159,11 +159,11 @@ class PutJob(_Operation, frozen=True, tag=45):
 
 
 class TakeJob(_Operation, frozen=True, tag=46):
-    """Request the first free job of a queue. The requesting process chooses the number `request` at random. Unlike
+    """Request the first free job of a queue. `request` is a random id chosen by the requesting process. Unlike
     `Acquire`, this does not renew the lease, so that taking a job needs no `Tick`.
 
-    Returns True if the request got a job. If no job is free, returns None if the request now waits for one, or False if
-    `wait` is False.
+    Returns True if the request got a job. Otherwise returns None if the request was queued, or False if `wait` is
+    False.
     """
 
     prefix: str
@@ -174,8 +174,8 @@ class TakeJob(_Operation, frozen=True, tag=46):
 
 class GiveBackJob(_Operation, frozen=True, tag=47):
     """Give a job back to its queue, or stop waiting for one. The job becomes available again after `rest_ms`
-    milliseconds or, if that is None, after a delay that grows with each attempt (see also `queues.UNSEEN`). Returns
-    True if the request held a job, False if it was still waiting, and None if there is no such request."""
+    milliseconds. If `rest_ms` is None, exponential backoff is used (see also `queues.UNSEEN`). Returns True if the
+    request held a job, False if it was still waiting, and None if there is no such request."""
 
     request: int
     rest_ms: int | None
@@ -189,22 +189,20 @@ class FinishJob(_Operation, frozen=True, tag=48):
 
 
 class AdoptEntries(_Operation, frozen=True, tag=49):
-    """Create a stream, or a queue if `jobs` is True. Existing keys that look like its entries (`prefix` followed by 16
-    digits) belong to it. They may have been imported, for instance. Does nothing if the prefix already has a stream or
-    queue."""
+    """Create a stream, or a queue if `jobs` is True. Existing keys that consist of `prefix` and 16 digits, such as
+    imported ones, become its entries. Does nothing if the prefix already has a stream or queue."""
 
     prefix: str
     jobs: bool
     empty_at: int = 0
-    """A revision at which no key had this prefix, so that only later keys have to be searched. 0 if none is known."""
+    """A revision at which no key had this prefix, or 0 if unknown. Only keys added since then have to be searched."""
 
 
 class Transact(_Operation, frozen=True, tag=30):
     """Apply `writes` in order, as one revision, unless something that the transaction read has changed since then.
 
-    Returns the revision (the current one if the writes changed nothing). If something has changed, returns a list of
-    the changed keys in `checks`, which is empty if only `whole` differs. If an increment is impossible, returns the key
-    of that increment.
+    Returns the revision (the current one if the writes had no effect). On a conflict, returns the keys in `checks` that
+    have changed. This list is empty if only the check of `whole` failed. If an increment fails, returns its key.
     """
 
     checks: list[tuple[bytes, int | None]]
@@ -215,7 +213,7 @@ class Transact(_Operation, frozen=True, tag=30):
 
 
 class Expiring(_Operation, frozen=True, tag=11):
-    """A write that makes the key expire: after `ttl_ms` milliseconds, when the lease ends, or whichever comes first.
+    """A write that makes the key expire after `ttl_ms` milliseconds or when the lease ends, whichever comes first.
 
     Returns the result of the write. Refused with `LeaseLost` if the lease is not open.
     """
@@ -268,7 +266,7 @@ class Acquire(_Operation, frozen=True, tag=17):
     """Request a lock (`permits=0`) or a permit of a semaphore, and renew the lease.
 
     Returns the token if the lock is granted immediately. Otherwise returns None if the request was queued, or False if
-    `wait` is False. The requesting process chooses the number `request` at random. `holder` describes that process, and
+    `wait` is False. `request` is a random id chosen by the requesting process. `holder` describes that process, and
     `info` is the program's own description of the holder.
     """
 
@@ -332,8 +330,8 @@ Operation: TypeAlias = (
 )
 
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
-"""The result of one operation. A str means that the operation was refused. It consists of the name of the error, a
-colon and the error's text."""
+"""The result of one operation. A str means that the operation was refused, and has the form
+"ErrorName: message"."""
 
 OF_TIME = frozenset(
     {Transact, Expiring, Fenced, Expire, OpenLease, RenewLeases, Acquire, PutJob, GiveBackJob, IncrementExpiring}
@@ -372,8 +370,8 @@ class OpenSession(_Command, frozen=True, tag=2):
 class Batch(_Command, frozen=True, tag=3):
     """Writes that were sent together, in order. `sequence` counts a session's batches from 1, without gaps.
 
-    The process that sent this batch has received the results of all batches up to the number `acknowledged`, so these
-    results need not be kept.
+    The sender has received the results of all batches up to and including `acknowledged`, so those results can be
+    discarded.
     """
 
     session: int
@@ -392,15 +390,14 @@ class Configuration(_Command, frozen=True, tag=4):
     """The known node ids of the members, by address. A node that uses the address of a member but has a different id is
     refused."""
     readers: list[str] = []
-    """The learners that stay learners."""
+    """The learners that are never promoted to voters."""
 
 
 class RaiseLevel(_Command, frozen=True, tag=5):
     """Raise the cluster's feature level to this one, unless it is already higher.
 
-    The leader proposes this command once every member's release knows the level. Releases that don't know the level
-    can't read the log from here on. So each node also marks its database with a new format version, and those releases
-    refuse to open it.
+    The leader proposes this command once all members support the level. Older releases can't read the log after this
+    entry, so each node also marks its database with a new format version, which makes them refuse to open it.
     """
 
     level: int
@@ -418,7 +415,7 @@ class Tick(_Command, frozen=True, tag=6):
 
 
 class TimedBatch(Batch, frozen=True, tag=7):
-    """A `Batch` with operations that need the time. The leader puts a `Tick` before it."""
+    """A `Batch` with operations that depend on the clock. The leader puts a `Tick` before it."""
 
 
 Command: TypeAlias = NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch
@@ -432,7 +429,7 @@ LEVEL_OF: dict[type, int] = {
         (DeletePrefix, IncrementExpiring, Append, PutJob, TakeJob, GiveBackJob, FinishJob, AdoptEntries), 3
     ),
 }
-"""The feature level that each command and operation needs. `RaiseLevel` is missing, because it may be proposed at any
+"""The feature level that each command and operation needs. `RaiseLevel` is omitted, because it may be proposed at any
 level. Once a level is released, its entries here never change: see `tests/test_released_commands.py`."""
 
 encode = msgspec.msgpack.Encoder().encode
@@ -441,8 +438,8 @@ _decode_operation: Callable[[bytes], Operation] = msgspec.msgpack.Decoder(Operat
 
 
 def check(operation: Operation) -> None:
-    """Raise `TypeError` if an operation can't be decoded again. Such an operation in the log would stop every node for
-    good."""
+    """Raise `TypeError` if an operation can't be decoded after encoding. In the log, it would permanently stop every
+    node."""
     try:
         _decode_operation(encode(operation))
     except (TypeError, ValueError, OverflowError) as error:
@@ -468,8 +465,8 @@ NO_OP = encode(NoOp())
 
 
 CONFIGURATION, TIMED = b"\x04", b"\x07"
-"""The second byte of an encoded `Configuration` and of an encoded `TimedBatch`. Code that checks every entry compares
-this byte itself, which saves a call."""
+"""The second byte of an encoded `Configuration` and of an encoded `TimedBatch`. Code that runs for every entry compares
+this byte inline, to avoid a function call."""
 
 
 def is_configuration(data: bytes) -> bool:

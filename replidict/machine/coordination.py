@@ -1,4 +1,4 @@
-"""Grants locks to the requests that wait for them, and removes keys, leases and locks that have expired."""
+"""Grants locks to waiting requests, and removes expired keys, leases and locks."""
 
 from __future__ import annotations
 
@@ -77,10 +77,10 @@ class _LockRow(msgspec.Struct, array_like=True):
 
 
 class LockTable:
-    """All locks that are held or waited for, by name."""
+    """All locks that have holders or waiters, by name."""
 
     def __init__(self, clock: ClusterClock, dirty: set[str], requests: list[int]) -> None:
-        """`dirty` collects the names of changed rows, and `requests` the requests that are granted or end."""
+        """The names of changed rows are added to `dirty`. Granted and ended requests are added to `requests`."""
         self.by_name: dict[str, LockRecord] = {}
         self.token = 0
         """The largest token so far."""
@@ -104,7 +104,7 @@ class LockTable:
             return lock.holders[request].token
         if wait:
             return None
-        # No other request has to be granted now, because this one was the last in the queue.
+        # This request was last in the queue, so removing it can't unblock another one.
         self._leave(lock, request)
         return False
 
@@ -202,20 +202,20 @@ def _kind(permits: int) -> str:
 #
 # 1. When a `Tick` is applied, all keys that have expired are removed as one change, in order of deadline. `EndLeases`
 #    removes the keys of its leases as one change, too.
-# 2. All requests of ending leases are removed from the queues before any lock is granted. So no lock is granted to a
-#    process that is gone.
+# 2. When leases end, all their requests are dequeued before any lock is granted. So no lock is granted to a process
+#    that is gone.
 
 
 class CoordinationState:
     """The clock, the leases, the locks and the queues of a state machine."""
 
     def __init__(self, remove: Callable[[Iterable[Hashable], Literal["delete", "expire"]], None]) -> None:
-        """`remove` removes keys as one change of this kind."""
+        """`remove(keys, kind)` removes the keys in a single change of the given kind."""
         self._remove = remove
         self.dirty: set[str] = set()
-        """The names of the rows that have changed since the state machine last took the changes."""
+        """The names of the rows that have changed since the last `take_changes`."""
         self.requests: list[int] = []
-        """The requests for locks and jobs that were granted or have ended since then."""
+        """The requests for locks and jobs that were granted or have ended since the last `take_changes`."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
         self.load({}, dict)
@@ -321,7 +321,7 @@ class CoordinationState:
         queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows))
         mortal = any(name.startswith("deadline:") for name in rows)
         leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys() if mortal else {})
-        # Other threads may be reading, so they get the new tables only when these are complete.
+        # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues
 
 

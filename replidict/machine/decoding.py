@@ -29,8 +29,8 @@ class NotEncoded(ValueError):
 
 
 class Maker(Protocol):
-    """Builds a result from the parts of a value, beginning with the innermost. If one of these methods raises an error,
-    `fold` does not catch it."""
+    """Builds a result from the parts of a value, beginning with the innermost. `fold` propagates any error that these
+    methods raise."""
 
     def leaf(self, data: bytes, /) -> Any:
         """Return the result for a MessagePack scalar. `data` is still encoded."""
@@ -73,7 +73,7 @@ def fold(data: bytes | memoryview, make: Maker, most: int | None) -> Any:
     """Parse these bytes, and return the result that `make` builds from them.
 
     Raises `NotEncoded` if the bytes are not MessagePack, or if containers are nested more than `most` levels deep.
-    Errors that `make` raises are passed on.
+    Errors from `make` are propagated.
     """
     data = bytes(data)
     at, stack = 0, [_PartlyDecoded(_WHOLE, 1)]
@@ -107,11 +107,10 @@ def _close(top: _PartlyDecoded, at: int, make: Maker) -> Any:
 
 
 def _next(data: bytes, at: int, make: Maker, stack: list[_PartlyDecoded]) -> tuple[int, Any]:
-    """Read the part of the value that begins at the offset `at`. Returns the offset at which the part ends, and the
-    result for it.
+    """Read the part of the value that begins at the offset `at`. Returns its end offset and the result from `make`.
 
-    If the part is a container, this function does not read its contents. It adds the container to `stack`, and returns
-    the offset at which the contents begin, and None.
+    A container is pushed onto `stack` without reading its contents. In that case, the return value is (offset of the
+    contents, None).
     """
     if at >= len(data):
         raise NotEncoded(_ENDED)
@@ -172,8 +171,8 @@ def _number(data: bytes, at: int, width: int) -> int:
 #
 # Decodes stored values into Python values.
 #
-# msgspec decodes values with up to `SHALLOW` nested extensions. It uses stack space for each of them, so `fold` decodes
-# values that are nested more deeply. `codec` describes the format.
+# msgspec decodes up to `SHALLOW` levels of nested extensions. It uses stack space for each level, so deeper levels are
+# left to `fold`. `codec` describes the format.
 
 
 MAX_DEPTH: Final = 64
@@ -224,8 +223,8 @@ def read_scalar(data: bytes) -> Any:
 
 
 class Scalars:
-    """A `Maker` that accepts only values that contain no other values, and lists of such values. Raises `NotEncoded`
-    for anything else."""
+    """A `Maker` that accepts only scalars (including scalar extensions) and lists of scalars. Raises `NotEncoded` for
+    anything else."""
 
     leaf = staticmethod(read_scalar)
     extension = staticmethod(read_leaf)
@@ -274,7 +273,7 @@ Unpack: TypeAlias = Callable[[bytes | memoryview], Any]
 
 def unpacker(leaf: Callable[[int, memoryview], Any], deep: Callable[[int, memoryview], Any], level: int = 0) -> Unpack:
     """Return a decoder for values inside `level` nested extensions. `leaf` decodes extensions that contain no other
-    values, and `deep` those that are nested too deeply for msgspec."""
+    values, and `deep` decodes extensions that are nested too deeply for msgspec."""
     inner = None if level == SHALLOW else unpacker(leaf, deep, level + 1)
 
     def extension(code: int, data: memoryview) -> Any:

@@ -6,8 +6,8 @@ Rules:
 1. The digest is the sum, modulo 2**128, of the hashes of all rows and a hash of the counters. So it depends only on the
    content, not on the order of changes or on the machine. The hash of a key's row uses a CRC-32, as the row on disk
    does. That is enough to detect faults, and a stronger hash would take longer than the rest of a write.
-2. Nothing is hashed while a command is applied. Instead, the changes are kept, and are hashed when the digest is needed
-   or there are many of them. Of several changes to a key, only the first old and the last new content is hashed.
+2. Nothing is hashed while a command is applied. Changes are buffered, and hashed when the digest is needed or the
+   buffer is large. If a key has changed several times, only its initial and final contents are hashed.
 3. The hashed content and the hash functions never change within a feature level. Otherwise the digests of different
    releases would differ.
 4. The error texts of refused operations are not hashed, because releases may word them differently.
@@ -31,7 +31,7 @@ GATHER_BYTES = 16 * 1024 * 1024
 them reaches `GATHER_BYTES`. Hashing them takes a few milliseconds."""
 
 SETTLE_ROWS = 5_000
-"""If more rows than this have changed, each call to `follow` hashes this many more than it adds."""
+"""If more rows than this are waiting to be hashed, each call to `follow` reduces the backlog by this many."""
 
 _MASK = 2**128 - 1
 _SESSION, _KEPT, _COUNTERS = range(1, 4)
@@ -51,7 +51,7 @@ def row_hash(position: int, key: bytes, value: bytes, revision: int) -> int:
 
 
 def session_hash(number: int, session: Session) -> int:
-    """Hash a session, including the results that it keeps."""
+    """Hash a session, including its cached results."""
     replies = [(sequence, [_without_words(result) for result in results]) for sequence, results in session.replies]
     return _hash(_five_numbers(_SESSION, number, session.sequence, session.used, len(replies)) + _pack(replies))
 
@@ -82,7 +82,7 @@ class StateDigest:
         """The arguments contain all rows of the state."""
         self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
         self._changes: list[KeyChange] = []  # the changes to keys that `_keys` does not include yet
-        self._deleted: list[Item] = []  # the removed items that it still includes
+        self._deleted: list[Item] = []  # the removed items that `_keys` still includes
         # session hashes included in `_others`, by session number
         self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
         self._others = sum(self._sessions.values()) + sum(kept_hash(*row) for row in kept.items())
@@ -114,7 +114,7 @@ class StateDigest:
             self._kept_after[name] = data
         self._bytes += changes.bytes
         if len(self._changes) > SETTLE_ROWS:
-            # Don't hash the new changes yet: if they are many, writes have just had to wait for them.
+            # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
             self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
         elif len(self._deleted) <= SETTLE_ROWS and (
             len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
@@ -122,13 +122,13 @@ class StateDigest:
             self.settle()
 
     def _settle_deleted(self, count: int) -> None:
-        """Hash up to `count` removed items."""
+        """Subtract the hashes of up to `count` removed items."""
         items = self._deleted[-count:]
         del self._deleted[-count:]
         self._keys -= sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
 
     def _settle_keys(self, count: int) -> None:
-        """Hash the first `count` changes to keys. If there are many, no write has to wait until all are hashed."""
+        """Hash the first `count` changes to keys. The limit keeps a large backlog from blocking writes."""
         changes = self._changes[:count]
         del self._changes[:count]
         last = {change.position: change for change in changes}

@@ -1,7 +1,7 @@
 """Decides which keys are the same and which values are equal. The rules are those of `dict` and `==`, but the result is
 the same on every machine.
 
-All nodes apply the same log, so they must agree on equality, however their interpreters are configured. `==` can depend
+All nodes apply the same log, so they must agree on equality regardless of interpreter settings. But `==` can depend
 on the recursion limit, on warning filters (`python -bb` makes comparing "a" with b"a" an error), on the decimal context
 and on the time zone database. So this module converts values to bytes that are equal if and only if the values are
 equal, and compares those bytes. It uses `==` on the values themselves only where none of these settings can change the
@@ -38,9 +38,9 @@ from replidict.machine.decoding import (
 _pack: Final = Encoder().encode
 
 
-# Keys. `KeyMap` keeps its items in a Python dict, but not every key can be used there as it is. The object that is used
-# instead is called the key's *place*. The place of a str, a number or None is the key itself. The place of any other
-# key is a tuple that contains one bytes object.
+# Keys. `KeyMap` keeps its items in a Python dict, but not every key can be used in it directly. The object under which
+# an item is stored is called the key's *place*. For a str, a number or None, the place is the key itself. For any
+# other key, it is a tuple that contains one bytes object.
 
 _PLAIN: Final = frozenset({str, int, type(None)})
 _ITSELF: Final = frozenset({str, int, float, bool, type(None), Decimal})
@@ -82,7 +82,7 @@ def place(key: bytes) -> Hashable:
     except (_Nested, RecursionError, *MALFORMED):
         return (_comparable(key, True),)
     kind = type(found)
-    # `_flat` returns a tuple only if it is the place.
+    # If `_flat` returns a tuple, that tuple is already the place.
     if kind is str or kind is tuple or (kind in _ITSELF and why_no_key(found, kind) is None):
         return found  # type: ignore[no-any-return]
     return (_comparable(key, True),)
@@ -119,8 +119,8 @@ _NOWHERE: Final = (None,)
 
 
 def find_key(key: object) -> bytes | None:
-    """Encode a key in order to look it up. If keys of its type can't be stored, this encodes an equal key that can be
-    stored, or returns None if there is none. Like a `dict`, raises `TypeError` if `key` is not hashable."""
+    """Encode a key for a lookup. If the key's type is unsupported, encode an equal key of a supported type, or return
+    None if there is none. Like a `dict`, raises `TypeError` if `key` is not hashable."""
     try:
         return encode_key(key)
     except EncodingError:
@@ -133,7 +133,7 @@ def find_key(key: object) -> bytes | None:
 
 
 def _as_stored(key: Any) -> Any:
-    """Convert a key to the types that can be stored, if possible."""
+    """Convert a key to supported types, if possible."""
     if isinstance(key, tuple | frozenset):
         return (tuple if isinstance(key, tuple) else frozenset)(map(_as_stored, key))
     if isinstance(key, str):
@@ -184,7 +184,7 @@ def equal(left: bytes, right: bytes, /) -> bool:
             return bool(_quick(left) == _quick(right))
         except MemoryError:
             raise
-        except Exception:  # noqa: BLE001 -- this is only a fast path: after any error, the code below decides
+        except Exception:  # noqa: BLE001 -- this is only a fast path: on any error, fall back to the code below
             pass
     try:
         return _comparable(left, False) == _comparable(right, False)
@@ -213,8 +213,8 @@ def _comparable(data: bytes, key: bool) -> bytes:
 class _Comparables:
     """A `Maker` that turns values into bytes, which are equal if and only if the values are equal.
 
-    Each part of a value becomes either a MessagePack scalar, or bytes whose first byte can't be the first byte of a
-    scalar. The bytes of each part also show where the part ends. So different values never have the same bytes.
+    Each part of a value becomes either a MessagePack scalar, or bytes that start with a byte that no scalar starts
+    with. Each part is also self-delimiting. So different values never have the same bytes.
     """
 
     def __init__(self, key: bool) -> None:

@@ -25,8 +25,8 @@ from replidict.machine.outcomes import TELL_AT_MOST, Changes, Item, KeyChange, R
 
 # -- key index --------------------------------------------------------------------------------------------------------
 #
-# `KeyIndex` keeps the keys sorted, so that they can be read in pages. `Moment` shows a large map as it was at one
-# moment, even while the map is being changed.
+# `KeyIndex` keeps the keys sorted, so that they can be read in pages. `Moment` is a point-in-time view of a large
+# map, which stays valid while the map changes.
 #
 # Rules:
 #
@@ -44,10 +44,10 @@ HAS_GIL: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
 SORT_AT_ONCE = 512
 """How many keys are sorted in one call. Other threads can take the GIL between calls."""
 PART = 1000
-"""How many keys are read or released at a time. Other threads can take the GIL in between."""
+"""How many keys are read or freed at a time. Other threads can take the GIL in between."""
 MOST_TOLD = 100_000
-"""At most this many changes are queued for the next reader. If there are more, the index is dropped, and built again
-when it is needed."""
+"""The maximum number of changes queued for the next reader. Beyond that, the index is dropped and rebuilt on
+demand."""
 PATIENCE = 0.05
 """How long to wait for another reader to finish, in seconds. If it takes longer, this call probably comes from a signal
 handler that has interrupted the reader. In that case, the reader can't finish until this call returns."""
@@ -67,8 +67,8 @@ class KeyIndex:
         self.filled = False
 
     def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
-        """Queue keys that were added or removed: each key, its encoded form, and whether it is present now. Returns
-        False if so many are queued that building a new index is quicker."""
+        """Queue added and removed keys, as tuples of (key, encoded key, is present). Returns False if the queue is so
+        long that rebuilding the index would be faster."""
         self._told.extend(changes)
         return len(self._told) <= MOST_TOLD
 
@@ -140,15 +140,15 @@ class KeyIndex:
 
 
 class Moment(Mapping[Hashable, "Item"]):
-    """A large map as it was at one moment, while the map itself continues to change. Thread-safe."""
+    """A point-in-time view of a large map that may continue to change. Thread-safe."""
 
     def __init__(self, items: dict[Hashable, Item], plain: bool) -> None:
         self._items, self._plain, self._count = items, plain, len(items)
-        self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since that moment
-        self._moved = False  # whether a key was added or removed since that moment
+        self._before: dict[Hashable, Item | None] = {}  # the old items of keys that have changed since the view began
+        self._moved = False  # whether a key was added or removed since the view began
 
     def keep(self, where: Hashable, present: Item | None, stays: bool) -> None:
-        """Keep the current item of a key that is about to change. `stays` is True if the key only gets a new value, and
+        """Save the current item of a key that is about to change. `stays` is True if the key only gets a new value, and
         False if it is added, removed or moved."""
         self._before.setdefault(where, present)
         if not stays:
@@ -193,7 +193,7 @@ class Moment(Mapping[Hashable, "Item"]):
         return found if self._plain else ((key_at(where, item.key), item) for where, item in found)
 
     def _parts(self, backwards: bool) -> Iterator[Iterable[tuple[Hashable, Item]]]:
-        """Yield the pairs in parts. They are read directly from the map until a key is added or removed. After that,
+        """Yield the pairs in chunks. They are read directly from the map until a key is added or removed. After that,
         each remaining key is looked up."""
         last, before = -1, self._before
         pairs = reversed(self._items.items()) if backwards else iter(self._items.items())
@@ -211,7 +211,7 @@ class Moment(Mapping[Hashable, "Item"]):
             if len(part) == PART:
                 give_way()
         places = list(self._items)
-        gone = {}  # keys that were removed since that moment, and perhaps stored again at another position
+        gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
         for where, item in list(before.items()):
             present = self._items.get(where)
             if item is not None and (present is None or present.position != item.position):
@@ -226,7 +226,7 @@ class Moment(Mapping[Hashable, "Item"]):
     def _look_up(
         self, places: list[Hashable], gone: dict[Hashable, Item], backwards: bool
     ) -> Iterator[list[tuple[Hashable, Item]]]:
-        """Look up all keys in `places` except those in `gone`. Yields the keys with their items, in parts."""
+        """Look up all keys in `places` except those in `gone`. Yields the keys with their items, in chunks."""
         if not backwards:
             places.reverse()
         try:
@@ -238,7 +238,7 @@ class Moment(Mapping[Hashable, "Item"]):
                 yield [(where, item) for where, item in found if item is not None and where not in gone]
                 give_way()
         finally:
-            while places:  # in steps, because releasing all of them at once takes a long time
+            while places:  # in steps, because freeing all keys at once takes a long time
                 del places[-PART:]
 
 
@@ -265,7 +265,7 @@ class Moments(dict[int, "weakref.ref[Moment]"]):
         return moment
 
     def keep(self, where: Hashable, present: Item | None, following: Item | None) -> None:
-        """Make each `Moment` keep the current item of a key that is about to change."""
+        """Make each `Moment` save the current item of a key that is about to change."""
         stays = present is not None and following is not None and present.position == following.position
         for number, reference in list(self.items()):
             if (moment := reference()) is None:
@@ -280,8 +280,8 @@ def pause() -> None:
 
 
 def give_way() -> None:
-    """Release the GIL for a moment. Otherwise, another thread would have to wait for a whole switch interval each time
-    it needs the GIL, and a write needs it several times."""
+    """Briefly release the GIL. Otherwise, other threads would wait a full switch interval to acquire it, and each write
+    has to acquire it several times."""
     if HAS_GIL:
         pause()
 
@@ -305,7 +305,7 @@ def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:
 def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:
     """Sort like `sorted`, but in steps, so that other threads can take the GIL in between."""
     keys = iter(keys)
-    # Use tuples, not lists: the garbage collector looks at a tuple of str only once, but at a list again and again.
+    # Use tuples, not lists: the garbage collector scans a tuple of str only once, but scans a list repeatedly.
     return heapq.merge(*iter(lambda: tuple(sorted(islice(keys, SORT_AT_ONCE))), ()))
 
 
@@ -326,8 +326,8 @@ def _in_parts(found: Iterable[Read], size: int) -> Iterator[list[Read]]:
 #
 # 1. Other threads, signal handlers and finalizers may read the map at any time. There is no lock: if a signal
 #    handler or finalizer interrupted the thread that changes the map, it would wait for the lock forever. Readers use
-#    `readable`. A single key changes in one step. When a command changes several keys, `readable` is an `Overlay` that
-#    shows all the changes at once, until they have been moved to `items`.
+#    `readable`. A change to a single key is atomic. When a command changes several keys, `readable` is an `Overlay`
+#    that shows all the changes at once, until they have been moved to `items`.
 # 2. `revision` is increased before a log entry changes anything that readers see. `settled` is set to the same number
 #    when all changes of the entry are done.
 # 3. Copying a large map would hold the GIL for so long that a leader could lose its followers. So readers get a
@@ -340,8 +340,8 @@ def _of_another(name: str) -> Any:
 
 
 class StandIn(dict[Any, Any]):
-    """Replaces a map that can't be read at the moment. `find` waits for the real map and returns it, or raises an error
-    if the map can't be read any more."""
+    """A placeholder for a map that is currently unavailable. `find` blocks until it can return the real map, or raises
+    an error if the map is permanently unavailable."""
 
     def __init__(self, find: Callable[[], dict[Any, Any]]) -> None:
         super().__init__()
@@ -405,7 +405,7 @@ class Hiding(Overlay):
 
 
 class _Under(Mapping[Hashable, None]):
-    """Like `dict.fromkeys(keys)`, where `keys` are all keys with a prefix. A real dict would take long to build."""
+    """Like `dict.fromkeys(keys)`, where `keys` are all keys with `prefix`. A real dict would be slow to build."""
 
     def __init__(self, prefix: str, keys: list[Hashable]) -> None:
         self._prefix, self._keys = prefix, keys
@@ -441,8 +441,7 @@ class KeyMap:
     def __init__(self, tell_at_most: int = TELL_AT_MOST) -> None:
         self.items: dict[Hashable, Item] = {}
         self.plain = True
-        """Whether `items` stores every key under the key itself. Otherwise, it stores some of them under a different
-        place (see `equality`)."""
+        """Whether every key is its own place (see `equality`), so that `items` contains the actual keys."""
         self.readable = self.items
         """What readers use: `items` itself, an `Overlay` or a `StandIn`."""
         self.key_index: KeyIndex | None = None
@@ -456,7 +455,7 @@ class KeyMap:
         self._changes = Changes()
         self._tell_at_most = tell_at_most
         self._told: list[KeyChange] = []
-        self._told_before: list[Sequence[KeyChange]] = []  # the changes before those in `_told`, up to a `Removal`
+        self._told_before: list[Sequence[KeyChange]] = []  # chunks that precede `_told`; the last is a `Removal`
         self._moments = Moments()
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
         self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
@@ -474,7 +473,7 @@ class KeyMap:
         return self.readable.get(key if type(key) is str else place_of(key))
 
     def copy(self) -> Mapping[Hashable, Item]:
-        """Return all items as of one moment, in insertion order."""
+        """Return a consistent snapshot of all items, in insertion order."""
         while (moment := self._large_moment()) is None:
             if (copied := self._copy()) is not None:
                 return copied
@@ -512,8 +511,8 @@ class KeyMap:
         """Copy the map, or return None if another thread has changed it meanwhile."""
         readable = self.readable
         try:
-            # Do all three in one call into C, so that other threads rarely run in between. They still can if there is
-            # no GIL, if `readable` is an `Overlay`, or if Python code compares the keys.
+            # Run all three from a single C call, so that other threads rarely run in between. They still can if there
+            # is no GIL, if `readable` is an `Overlay`, or if Python code compares the keys.
             before, copied, after = _called(self._progress, readable.copy, self._progress)
         except RecursionError:
             raise
@@ -540,8 +539,8 @@ class KeyMap:
                 return count
 
     def withhold(self, find: Callable[[], dict[Any, Any]]) -> None:
-        """Until `reveal` is called, make readers call `find`, which may wait for the map before returning it, or raise
-        an error."""
+        """Make readers get the map from `find` until `reveal` is called. `find` may block until the map is ready, or
+        raise an error."""
         self.readable = StandIn(find)
 
     def reveal(self) -> None:
@@ -573,7 +572,7 @@ class KeyMap:
         self.key_index = None
 
     def take_told(self) -> list[Sequence[KeyChange]]:
-        """Return the changes to keys since the last call, in order. They come in parts, some of which may be empty."""
+        """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
         parts = [*self._told_before, self._told]
         self._told_before, self._told = [], []
         return parts
@@ -600,7 +599,7 @@ class KeyMap:
         return self.revision
 
     def _note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> None:
-        """Tell the index about keys that were added or removed (see `KeyIndex.note`)."""
+        """Notify the index of keys that were added or removed (see `KeyIndex.note`)."""
         if self.key_index is not None and not self.key_index.note(changes):
             self.key_index = None
 
@@ -622,7 +621,7 @@ class KeyMap:
     def make_items(
         self, keys: Iterable[Hashable], pairs: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]
     ) -> dict[Hashable, Item | None]:
-        """Make the items for many keys, like `make_item` but without a call for each."""
+        """Make the items for many keys, like `make_item` but without a function call per key."""
         made: dict[Hashable, Item | None] = {}
         items, position = self.items, self.next_position
         mortal, detach = self.coordination.leases.mortal, self.coordination.leases.detach
@@ -669,7 +668,7 @@ class KeyMap:
         """Remove keys as one change, and return their items. The caller must record the change."""
         self.revision += 1
         if len(pending) >= MOST_TOLD:
-            self.key_index = None  # building it again is quicker than updating it for each key
+            self.key_index = None  # rebuilding the index is faster than updating it for each key
         at_rest = self._cover(pending)
         removed = [*map(self.items.pop, pending)]
         self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
@@ -691,7 +690,7 @@ class KeyMap:
             behind = _behind(prefix)
             if behind is None:
                 found = [key for key in self.items if type(key) is str and key >= prefix]
-            else:  # two comparisons are quicker than a call of `startswith`
+            else:  # two comparisons are faster than calling `startswith`
                 found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
             removed = self._pop_all(_Under(prefix, found))
@@ -705,7 +704,7 @@ class KeyMap:
         self._told = []
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:
-        """Return the keys with this prefix in insertion order, or None if looking at all keys is quicker."""
+        """Return the keys with this prefix in insertion order, or None if a full scan would be faster."""
         index, most = self.key_index, len(self.items) // LOOK_UP
         if index is None or not index.filled or index.queued > most:
             return None

@@ -98,7 +98,7 @@ class LeaseTable:
     # -- keys ---------------------------------------------------------------------------------------------------------
 
     def attach(self, position: int, key: Hashable, ttl_ms: int | None, lease: int | None) -> None:
-        """Set the ttl and the lease of a key, replacing its previous ones."""
+        """Set or replace the ttl and the lease of a key."""
         self.detach(position)
         if ttl_ms is None and lease is None:
             return
@@ -136,7 +136,7 @@ class LeaseTable:
         return min((each for each in (own, lease) if each is not None), default=None)
 
     def copy(self) -> LeaseTable:
-        """Return a snapshot of the deadlines. Its method `deadline` may be called from any thread."""
+        """Return a snapshot of the deadlines. Any thread may call `deadline` on the snapshot."""
         copied = LeaseTable(ClusterClock(), set())
         copied.mortal, copied._clock.deadlines = self.mortal.copy(), self._clock.deadlines.copy()
         return copied

@@ -70,8 +70,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
 
 
 def answer_without_applying(session: Session, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
-    """Answer a batch that is not the session's next one. If it was applied before, return the results that it had then.
-    If these are no longer kept, or if an earlier batch is missing, return a `Refusal`."""
+    """Answer a batch that is not the session's next one. For a duplicate, return the cached results. Return a
+    `Refusal` if they have been discarded, or if an earlier batch is missing."""
     if batch.sequence > session.sequence:
         return Refusal.GAP
     return next((results for sequence, results in session.replies if sequence == batch.sequence), Refusal.FORGOTTEN)
@@ -86,8 +86,8 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     """A key and its value, as the map stores them."""
 
     key: bytes
-    """The encoded key. If an equal key of another type is written later, such as True after 1, the first key stays, as
-    in `dict`."""
+    """The encoded key. As in `dict`, the original key is kept if an equal key of another type is written later, such
+    as True after 1."""
     value: bytes
     """The encoded value."""
     revision: int
@@ -101,7 +101,7 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
     same revision.
 
     The kind "clear" is used only for watches. If a `clear` removes too many keys (see `TELL_AT_MOST`), one event of
-    this kind stands for all of them. It also replaces all earlier events that the watch history has not taken yet.
+    this kind stands for all of them. It also replaces all earlier events that are not in the watch history yet.
     """
 
     position: int
@@ -117,8 +117,8 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
 
 
 class Removal(Sequence[KeyChange]):
-    """The changes with which one revision deletes these items, whose keys all begin with `prefix` if there is one. Each
-    change is made when it is read, because making very many at once would hold up writes."""
+    """The deletion of `items` in one revision, as a sequence of changes. All their keys begin with `prefix`. Each
+    `KeyChange` is created on access, because creating a large number at once would delay writes."""
 
     def __init__(self, items: list[Item], revision: int, prefix: str = "") -> None:
         self.items, self._revision, self.prefix = items, revision, prefix
@@ -175,14 +175,14 @@ class Changes(msgspec.Struct):
     cleared: bool = False
     """Whether all keys were removed before the changes in `rows`."""
     bytes: int = 0
-    """The total size of the commands in these entries. `StateTable` subtracts the size of the large values from this
-    number, because these values are already on disk and need not be written again."""
+    """The total size of the commands in these entries. `StateTable` subtracts the size of large values, because they
+    are already on disk and need not be written again."""
     digest: Callable[[], builtins.bytes] = builtins.bytes
     """Returns the digest of the state at `index`, or empty bytes if the state has changed since then."""
 
     @property
     def removed(self) -> list[int]:
-        """The positions of all rows that were removed, except by `cleared`."""
+        """The positions of all removed rows, not counting those that a `clear` removed."""
         return [row.position for row in self.rows if row.value is None] + [item.position for item in self.deleted]
 
     def absorb(self, later: Changes) -> None:

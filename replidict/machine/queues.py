@@ -3,7 +3,8 @@
 Rules:
 
 1. The key of an entry is the prefix followed by a 16-digit number. Numbers start at 1 and are never reused.
-2. A job exists as long as its key. It is free, taken by a worker, or resting until a time on the cluster's clock.
+2. A job exists as long as its key. It is free, held by a worker, or resting (delayed until a deadline on the
+   cluster's clock).
 3. Workers get free jobs by priority, then by number. The command that frees a job also gives it to the worker that has
    waited longest. So no job is free while a worker waits.
 4. A worker is represented by its request, which belongs to a lease. When the lease ends, the worker's job is given
@@ -26,11 +27,11 @@ DIGITS = 16
 """How many digits an entry's number has in its key. Leading zeros make the keys sort in numerical order."""
 
 UNSEEN = -1
-"""The value of `rest_ms` for a job whose worker stopped waiting just before it could get the job. The job is free at
-once, and this does not count as an attempt."""
+"""The value of `rest_ms` for a job that its worker never saw, because the worker had just stopped waiting. The job
+becomes free immediately, and no attempt is counted."""
 
 LONGEST_REST_MS = 60_000
-"""The longest time that a job rests after it is given back, unless the program asks for a longer rest."""
+"""The maximum backoff for a job that was given back. A program may still request a longer delay."""
 
 _pack = msgspec.msgpack.encode
 
@@ -43,8 +44,8 @@ def key_of(prefix: str, number: int) -> str:
 def number_in(prefix: str, key: object) -> int | None:
     """Return the number of the entry with this key, or None if this is not the key of an entry under the prefix.
 
-    No series reaches a number with 16 significant digits, so such a number is the program's own, such as a time in
-    microseconds.
+    Entry numbers never reach 16 significant digits. A number that large must come from the program, and may be a
+    timestamp in microseconds.
     """
     if type(key) is not str or len(key) != len(prefix) + DIGITS or not key.startswith(prefix):
         return None
@@ -58,12 +59,12 @@ def is_numbered(key: object) -> bool:
 
 
 LOST_AT_MOST = 2**20
-"""After a restore or a recovery, numbers continue this far above the last known one."""
+"""How many entry numbers are skipped after a restore or a recovery."""
 
 
 GAPS_AT_MOST = 100
-"""If existing entries have more gaps between their numbers than this, a program has numbered them itself, for example
-by time. `keep` then never removes them, and only counts the entries that are appended later."""
+"""If the numbers of existing entries have more gaps than this, the program presumably chose them, as with timestamps.
+`keep` then ignores these entries, and applies only to those appended later."""
 
 
 class Series(NamedTuple):
@@ -80,7 +81,7 @@ class Series(NamedTuple):
 
     @classmethod
     def of(cls, numbers: list[int], jobs: bool) -> Series:
-        """Return the series of entries that exist already. `numbers` is sorted."""
+        """Return a series for existing entries. `numbers` is sorted."""
         if not numbers:
             return cls(0, 1, jobs)
         gaps = tuple((one + 1, other - 1) for one, other in pairwise(numbers) if other > one + 1)
@@ -95,8 +96,8 @@ class Series(NamedTuple):
         return self._replace(last=last, gaps=(*self.gaps, (self.last + 1, last)))
 
     def with_last(self, number: int, keep: int | None) -> tuple[Series, list[int]]:
-        """Return the series as it is once the entry `number` has been appended, and the numbers of the oldest entries,
-        which must be removed so that only `keep` entries remain. If `keep` is None, all entries remain."""
+        """Return the series after appending entry `number`, and the numbers of the old entries to remove. Only the
+        newest `keep` entries are kept, or all of them if `keep` is None."""
         if keep is None:
             return Series(number, self.oldest, self.jobs, self.gaps), []
         oldest, gaps, beyond = self.oldest, self.gaps, list[int]()
@@ -110,7 +111,7 @@ class Series(NamedTuple):
         return Series(number, oldest, self.jobs, gaps), beyond
 
     def reach(self, number: int) -> Series:
-        """Return the series as it is once a program has stored the entry `number` directly, instead of appending it.
+        """Return the series after a program has stored entry `number` directly instead of appending it.
         `number` must be greater than `last`."""
         skipped = ((self.last + 1, number - 1),) if number > self.last + 1 else ()
         return self._replace(last=number, gaps=(*self.gaps, *skipped))
@@ -140,7 +141,7 @@ class Waiting(msgspec.Struct, array_like=True):
 
 
 class OtherEntries(Exception):
-    """The prefix belongs to a queue although a stream was expected, or the other way round."""
+    """A queue's prefix was used for a stream, or vice versa."""
 
 
 class QueueTable:
@@ -148,7 +149,7 @@ class QueueTable:
     of its key in the dict's insertion order."""
 
     def __init__(self, clock: ClusterClock, dirty: set[str], requests: list[int]) -> None:
-        """`dirty` collects the names of changed rows, and `requests` the requests that stop waiting or lose a job."""
+        """Changed rows are named in `dirty`. Requests that stop waiting or lose a job are added to `requests`."""
         self.series: dict[str, Series] = {}
         self.jobs: dict[int, JobRecord] = {}
         self.held: dict[int, int] = {}
@@ -182,8 +183,8 @@ class QueueTable:
         return series
 
     def adopt(self, key: str, position: int) -> None:
-        """Add a new key to the series that it belongs to, if any. It may have been imported, or stored directly by a
-        program."""
+        """Add a new key to the series that it belongs to, if any. This handles keys that were imported, or stored
+        directly by a program."""
         prefix = key[:-DIGITS]
         series, number = self.series.get(prefix), number_in(prefix, key)
         if series is None or number is None:
@@ -200,7 +201,7 @@ class QueueTable:
 
     def skip(self) -> None:
         """Skip numbers in every series after a recovery. The next numbers may already have been assigned to entries
-        that the recovery has lost."""
+        that were lost in the recovery."""
         for prefix, series in self.series.items():
             self.note(prefix, series.skip())
 
@@ -239,9 +240,9 @@ class QueueTable:
         return None
 
     def give_back(self, request: int, rest_ms: int | None) -> bool | None:
-        """End a request. If it holds a job, the job rests for `rest_ms` milliseconds or, if that is None, for a time
-        that grows with each attempt. Returns True if the request held a job, False if it was still waiting for one, or
-        None if there is no such request."""
+        """End a request. If it holds a job, the job is delayed by `rest_ms` milliseconds. If `rest_ms` is None,
+        exponential backoff is used. Returns True if the request held a job, False if it was still waiting, or None if
+        there is no such request."""
         found = self._end(request, rest_ms)
         if found is None:
             return None
@@ -264,8 +265,8 @@ class QueueTable:
         self._dirty.add(f"job:{position}")
 
     def end(self, leases: Iterable[int], rested: Iterable[int]) -> None:
-        """End the requests of these leases, which have ended, and free the jobs whose rest is over. `rested` has the
-        positions of these jobs. Only then assign free jobs, so that none goes to a request whose lease has ended."""
+        """Remove the requests of the ended `leases`, and free the jobs at the positions in `rested`, whose delay has
+        elapsed. Free jobs are assigned last, so that no job goes to a request whose lease has ended."""
         touched = set()
         for lease in leases:
             for request in list(self._of_lease.get(lease, ())):
@@ -315,7 +316,7 @@ class QueueTable:
         self._dirty.add(f"job:{position}")
 
     def _end(self, request: int, rest_ms: int | None) -> JobRecord | Waiting | None:
-        """End a request. Returns the job if the request held one, the request itself if it was waiting, or None if
+        """End a request. Returns the job if the request held one, its `Waiting` record if it was waiting, or None if
         there is no such request."""
         position = self.held.get(request)
         if position is not None:
@@ -384,6 +385,6 @@ class QueueTable:
 
 
 def _rest_after(attempts: int) -> int:
-    """Return how many milliseconds a job rests when it is given back after this many attempts: 0 after the first
-    one, then 1, 2, 4, ... seconds. So a job that always fails does not hold up the others."""
+    """Return the backoff in milliseconds for a job that is given back: 0 after the first attempt, then 1, 2, 4, ...
+    seconds. This keeps a job that always fails from blocking the queue."""
     return 0 if attempts < 2 else min(1000 * 2 ** min(attempts - 2, 6), LONGEST_REST_MS)

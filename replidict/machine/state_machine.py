@@ -4,9 +4,9 @@ Rules:
 
 1. Deterministic: no clock, no randomness, no I/O. Two state machines that have applied the same entries have the same
    state.
-2. If an operation can't be done, its result says so, and that result depends on the log alone. Anything else that goes
-   wrong stops the node: an unknown command, a program's codec that fails here, or a lack of memory. If the node
-   continued without the change, it would differ from the others.
+2. A refused operation is reported in its result, which depends on the log alone. Any other failure stops the node: an
+   unknown command, an error in the program's codec, or running out of memory. If the node skipped the change, it would
+   diverge from the other nodes.
 3. Exactly once (thesis 6.3): if the log contains a batch twice, only the first copy is applied. The second one
    returns the results of the first.
 4. Each change is also recorded as rows for the state table, and as events for watches.
@@ -47,7 +47,7 @@ from replidict.version import LEVEL
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
 
 _OF_SERIES = frozenset({cmd.Append, cmd.PutJob, cmd.TakeJob, cmd.FinishJob})
-"""Operations that add no key which a stream or queue would have to adopt."""
+"""After these operations, there is no need to call `_adopt_new`."""
 
 
 class StateMachine(KeyMap):
@@ -64,7 +64,7 @@ class StateMachine(KeyMap):
         self._codec = codec
         self._hidden: list[Hashable] = []  # the keys that are hidden from readers, because a `Tick` will remove them
         self.hidden_by = 0
-        """The time of that `Tick`, or 0 if no keys are hidden."""
+        """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
@@ -79,7 +79,7 @@ class StateMachine(KeyMap):
         kept: Iterable[tuple[str, bytes]] = (),
     ) -> None:
         """Load the state of a snapshot. `rows` has (position, key, value, revision) for each key, sorted by position.
-        `kept` has the named rows, like the attribute `kept`.
+        `kept` has the named rows (see `self.kept`).
 
         Raises `EncodingError` if a key can't be decoded. In that case, the state machine is unchanged.
         """
@@ -192,7 +192,7 @@ class StateMachine(KeyMap):
         return self.hidden_by > 0
 
     def _show_hidden(self) -> None:
-        """Let readers see the hidden keys again, except those that were removed."""
+        """Make the hidden keys visible to readers again, unless they have been removed."""
         keys, self._hidden, self.hidden_by = self._hidden, [], 0
         if type(self.readable) is Hiding:
             self.readable = self.items
@@ -239,7 +239,7 @@ class StateMachine(KeyMap):
     # -- operations -------------------------------------------------------------------------------------------
 
     def _put_all(self, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
-        """A faster way to perform a batch that contains only `Put` operations, as most batches do. For any other batch,
+        """A fast path for the common case of a batch that contains only `Put` operations. For any other batch,
         returns None without doing anything."""
         puts = [op for op in operations if type(op) is cmd.Put]
         if not 1 < len(puts) == len(operations):
@@ -247,7 +247,7 @@ class StateMachine(KeyMap):
         try:
             found = places([op.key for op in puts])
         except Malformed:
-            return None  # perform them one by one, because only the invalid one must be refused
+            return None  # perform them one by one, so that only the invalid one is refused
         revisions = range(self.revision + 1, self.revision + 1 + len(puts))
         self.revision = revisions[-1]
         self.show(self.make_items(found, [(op.key, op.value) for op in puts], revisions), in_place=True)
@@ -401,7 +401,7 @@ class StateMachine(KeyMap):
         self._remove(key)
         return True
 
-    # -- operations that contain others, and those for time and locks --
+    # -- operations for expiry and fencing --
 
     def _expiring(self, op: cmd.Expiring) -> cmd.Result:
         leases = self.coordination.leases

@@ -20,7 +20,7 @@ from replidict.machine.outcomes import Item
 
 # -- arithmetic -------------------------------------------------------------------------------------------------------
 #
-# Adds stored numbers. The result has the same bytes on every machine, whatever its decimal context.
+# Adds stored numbers. The result has the same bytes on every machine, regardless of the decimal context.
 #
 # Rules:
 #
@@ -100,14 +100,13 @@ def _exact(a: Number, b: Number) -> Decimal:
 # Rules:
 #
 # 1. A key counts as unchanged if it still has the same revision, or if it was absent and still is. A key that was
-#    deleted and stored again has another revision, even if it has the same value.
-# 2. Writes are planned in order, and each sees the effects of those before it. If any write is impossible, nothing is
-#    written.
+#    deleted and stored again has a new revision, even if it has the same value.
+# 2. Writes are planned in order, and each sees the effects of those before it. If any write fails, nothing is written.
 
 
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     """Apply a transaction, and return its revision. If keys have changed since the transaction read them, return these
-    keys instead. If an increment can't be done, return its key. In both cases, nothing is written."""
+    keys instead. If an increment fails, return its key. In both cases, nothing is written."""
     changed = conflicts(op, keys.items, keys.revision)
     if changed is not None:
         return changed
@@ -157,7 +156,7 @@ def transact_all(keys: KeyMap, operations: list[cmd.Operation]) -> list[cmd.Resu
     try:
         results, puts = planned_together(ops, keys.items, keys.revision)
     except Malformed:
-        return None  # apply them one by one, because only the invalid one must be refused
+        return None  # apply them one by one, so that only the invalid one is refused
     if puts.revisions:
         keys.revision = puts.revisions[-1]
         keys.show(keys.make_items(*puts), in_place=True)
@@ -180,7 +179,7 @@ class Step(NamedTuple):
     value: bytes | None
     """The new value, or None to remove the key."""
     expiring: cmd.Expiring | None
-    """Says when the key expires. If this is None, the key becomes permanent, unless `keeps` is set."""
+    """The key's new expiry. If None, the key becomes permanent, unless `keeps` is set."""
     keeps: bool
     """Whether the key keeps its current expiry."""
 
@@ -188,8 +187,8 @@ class Step(NamedTuple):
 def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -> list[bytes] | None:
     """Return the keys that have changed since the transaction read them, or None if there is no conflict.
 
-    If the transaction depends on the whole dict, a change to any other key is also a conflict. If there are only such
-    changes, the list is empty.
+    If the transaction depends on the whole dict, a change to a key that it has not read is also a conflict, but that
+    key is not listed. So the list may be empty.
     """
     changed = []
     for (key, seen), where in zip(op.checks, places([key for key, _ in op.checks]), strict=True):
@@ -207,7 +206,7 @@ class Puts(NamedTuple):
     pairs: list[tuple[bytes, bytes]]
     """The encoded keys and values."""
     revisions: list[int]
-    """The revisions of the transactions that the writes belong to."""
+    """The revision of each write's transaction."""
 
 
 def planned_together(
@@ -244,7 +243,7 @@ def planned_together(
 
 
 def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | bytes:
-    """Return the changes that the writes make, in order, or the key of an increment that can't be done."""
+    """Return the changes that the writes make, in order, or the key of an increment that fails."""
     steps: list[Step] = []
     so_far: dict[Hashable, bytes | None] = {}
     for each in op.writes:
