@@ -44,7 +44,7 @@ SILENCE = 10.0  # after this many seconds without any message, the connection co
 GRACE = 2.0  # how much longer than the request's timeout to wait for an answer, in seconds
 READ_BYTES = 256 * 1024
 MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_frame_bytes
-"""Large enough for every answer, whatever `Options` the node has."""
+"""Large enough for any answer, regardless of the node's `Options`."""
 
 Said = TypeVar("Said")
 
@@ -69,7 +69,7 @@ class Client:
     def __init__(self, address: str, *, security: Security, timeout: float = 10.0) -> None:
         """Connect to a node within `timeout` seconds. Requests have the same timeout by default.
 
-        If the host name has several IP addresses, they are tried in order. Create `security` with `security_for`, as
+        If the host name has several IP addresses, they are tried in order. Use `security_for` to create `security`, as
         nodes do. Raises `UnreachableError` if the node can't be reached, `SecurityError` if credentials are missing or
         wrong, or another `ReplidictError` if the address is invalid or no compatible node answers.
         """
@@ -243,8 +243,8 @@ class Client:
         of_writes: type[NotCommitted | OutcomeUnknown],
         of_reads: type[ReplidictError] = UnreachableError,
     ) -> NoReturn:
-        """Close the connection because a request was not answered, and raise an error: `of_writes` if the request was a
-        write, otherwise `of_reads`."""
+        """Close the connection after an unanswered request. Raises `of_writes` for a write, and `of_reads` for any
+        other request."""
         self._end(UnreachableError(f"lost the connection to {self.address}: {why}"))
         if not isinstance(request, msg.WriteRequest):
             raise of_reads(f"no answer from {self.address}: {why}")
@@ -256,8 +256,8 @@ class Client:
     def _receive(self, deadline: float | None) -> None:
         """Read from the socket once.
 
-        Waits until `deadline`, or not at all if that is None. Raises `OSError` if nothing has arrived by then or the
-        connection is lost, or `WireError` if the node sent an error or something invalid.
+        Blocks until `deadline`; with None, it doesn't block. Raises `OSError` on timeout or connection loss, and
+        `WireError` if the node sent an error or invalid data.
         """
         self._socket.settimeout(0 if deadline is None else _left(deadline))
         data = self._socket.recv(READ_BYTES)
@@ -279,7 +279,7 @@ class Client:
 
 
 def _left(deadline: float) -> float:
-    """Return how many seconds are left until a deadline. Raises `TimeoutError` if it has passed."""
+    """Return the seconds left until a deadline. Raises `TimeoutError` if it has passed."""
     left = deadline - clock()
     if left <= 0:
         raise TimeoutError
@@ -330,9 +330,9 @@ def follow(
     lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
     is called with the reason and the new address.
 
-    Raises `HistoryLost` if the node no longer has the next changes, `UnreachableError` if no member can be reached, or
-    `SecurityError` if none can and one has refused the credentials. If the first call to `connect` fails, its error is
-    raised.
+    Raises `HistoryLost` if the node no longer has the next changes. If reconnecting fails, raises `SecurityError` if
+    any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
+    error is raised.
     """
     client = connect()
     members: list[str] = []
@@ -406,8 +406,8 @@ class Joiner:
     def join_cluster(self, node_id: str) -> Beginning:
         """Join the cluster, and return the initial content of the new node's database.
 
-        The request is repeated until it succeeds, the cluster refuses it, or `seconds` have passed. Repeating it is
-        safe, because the `node_id` stays the same.
+        The request is retried until it succeeds, the cluster refuses it, or `seconds` have passed. Retrying is safe,
+        because the `node_id` stays the same.
 
         Raises `NotCommitted` if the node could not join in time, or `OutcomeUnknown` if it may have become a member
         nevertheless. Raises `ValueError` if the new node's address is invalid, and `SecurityError` or another
@@ -448,8 +448,8 @@ class Joiner:
     def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> None:
         """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters.
 
-        `cluster_ids` has the id of the node's cluster. If the node has founded this cluster by a recovery, it also has
-        the ids of the old clusters: the node must start, because it tells their members to stop.
+        `cluster_ids` contains the id of the node's cluster. For the founder of a recovered cluster, it also contains
+        the old clusters' ids, because the founder must be able to start and tell the old members to stop.
 
         Users start a node with the same `join=` every time, even when `member` is down or was removed. So it is not an
         error if `member` doesn't answer.

@@ -46,8 +46,8 @@ class TransactionConflict(NotCommitted):
     Run the transaction again, or use `ReplicatedDict.transact`, which does that.
 
     Attributes:
-        keys: The keys that the transaction had read and that have changed since. Empty if only other keys have
-            changed. That is a conflict, too, if the transaction had counted the keys or iterated over them.
+        keys: The keys that the transaction had read and that have changed since. Empty if the transaction counted or
+            iterated over the keys, and conflicts only with changes to keys that it did not read.
     """
 
     def __init__(self, text: str, keys: tuple[Any, ...] = ()) -> None:
@@ -61,8 +61,8 @@ class TransactionConflict(NotCommitted):
 class OutcomeUnknown(ReplidictError, TimeoutError):
     """The write was not confirmed in time. It may have been applied, may be applied later, or may never be applied.
 
-    Before you write again, read the value with `linearizable=True` from the same dict, before you close it. That read
-    waits until the write is applied or never will be.
+    Before you retry or close the dict, read the value from the same dict with `linearizable=True`. That read blocks
+    until the outcome of the write is final.
     """
 
 
@@ -178,8 +178,8 @@ def removed(address: str) -> RemovedError:
 
 
 def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:
-    """Return the error for a call that was made in a node's thread and would have to wait for a node. Such a call could
-    wait for ever, because that node may need the same thread.
+    """Return the error for a call that would block a node's thread while waiting for a node. This could deadlock,
+    because the node being waited for may need that thread.
 
     The message begins with `what`, which tells the user what was not done.
     """
@@ -191,7 +191,7 @@ def waits_for_itself(kind: type[ReplidictError], what: str) -> ReplidictError:
 
 
 def raise_copy(error: ReplidictError) -> NoReturn:
-    """Raise a copy of an error. Several threads may raise the same one, and each needs its own traceback."""
+    """Raise a copy of an error, so that each thread that raises it gets its own traceback."""
     raise type(error)(*error.args) from error
 
 
@@ -201,8 +201,8 @@ def raise_copy(error: ReplidictError) -> NoReturn:
 
 
 MAX_INT_BITS: Final = 2000
-"""Ints with more bits than this are not converted to text, because Python may refuse to convert them: its limit can be
-set as low as 640 digits, which is 2126 bits."""
+"""Ints with more bits than this are not converted to text. Python's limit for such conversions can be set as low as 640
+digits, which is 2126 bits."""
 
 
 class _Brief(reprlib.Repr):

@@ -8,8 +8,8 @@ Rules:
    dict in that process doesn't start the dict's threads. They start when the program uses the dict for the first time.
 3. A file lock, listening socket or connection lasts until every process that has its descriptor has closed it. A child
    that inherits the descriptor of a lock holds the lock even after its parent has died. So a forked child closes such
-   descriptors before it does anything else. `open_closed_in_child` registers them for that purpose, and prevents a fork
-   between opening and registering one.
+   descriptors before it does anything else. `open_closed_in_child` opens and registers such a descriptor, and blocks
+   forks between the two steps.
 4. uWSGI stops a worker with a signal. Whichever thread gets the signal then waits, in the signal handler, for all other
    threads. So the threads of this package block these signals.
 """
@@ -46,8 +46,8 @@ _no_fork = threading.RLock()  # reentrant, because a signal handler may fork whi
 
 def open_closed_in_child(open_it: Callable[[], Opened], *, wait: bool = True) -> Opened:
     """Call `open_it`, and register its result to be closed in every forked child (rule 3). With `wait=False`, raises
-    `BlockingIOError` if another thread is just forking or calling this function."""
-    lock = _no_fork  # a child that a signal handler forks meanwhile has another one
+    `BlockingIOError` if another thread is currently forking or calling this function."""
+    lock = _no_fork  # if a signal handler forks meanwhile, the child replaces `_no_fork`
     if not lock.acquire(wait):
         raise BlockingIOError("another thread is forking")
     try:
@@ -69,21 +69,21 @@ def process_id() -> int:
 
 
 def in_forked_child(function: Callable[[], object]) -> None:
-    """Call a function in each child that is forked from now on. Functions are called in the order in which they were
-    added."""
+    """Register a function to be called in every child that is forked from now on. Functions are called in order of
+    registration."""
     _functions.append(function)
 
 
 _at_end: list[Callable[[], object]] = []
 _ending: dict[str, threading.Thread] = {}
-"""The thread that will call these functions. `setdefault` makes sure that there is only one."""
+"""The thread that will call the functions in `_at_end`. `setdefault` makes sure that there is only one."""
 in_forked_child(_at_end.clear)
 in_forked_child(_ending.clear)
 
 
 def at_end_of_child(function: Callable[[], object]) -> None:
-    """If this is a child process of `multiprocessing`, call a function when its threads have ended. Such a process does
-    not call the functions that are registered with `atexit`. A function that was passed before is called only once."""
+    """In a `multiprocessing` child, register a function to be called after the child's threads have exited. Such a
+    process does not run `atexit` handlers. Registering a function again has no effect."""
     multiprocessing: Any = sys.modules.get("multiprocessing.process")
     if multiprocessing is None or multiprocessing.parent_process() is None:
         return
@@ -107,7 +107,7 @@ def _end_after_threads() -> None:
     kept = threading.main_thread(), threading.current_thread()
     while left := [each for each in threading.enumerate() if not (each.daemon or each in kept)]:
         left[0].join()
-    with ExitStack() as functions:  # calls the last one first, and goes on after an error, as `atexit` does
+    with ExitStack() as functions:  # like `atexit`: runs in reverse order, and continues after an error
         for function in _at_end:
             functions.callback(function)
 

@@ -30,7 +30,7 @@ _PATIENCE = 1.0  # the maximum time that `join` waits, in seconds
 
 LINES_MAX = 10_000
 """The maximum number of queued lines. Further lines are dropped and counted, so that the queue can't use up all memory
-while a logging handler hangs."""
+if a logging handler blocks."""
 
 
 class _Line(NamedTuple):
@@ -74,8 +74,8 @@ class LogWriter:
     def __init__(self) -> None:
         self.lines: SimpleQueue[_Line | None] = SimpleQueue()
         self.dropped = 0
-        # This is not an `OwnThread`, because it runs the program's logging handlers. They may wait for a node, and what
-        # they log themselves must not be queued for this thread.
+        # This is not an `OwnThread`, because it runs the program's logging handlers. Handlers may wait for a node, and
+        # their own log records must not be queued back to this thread.
         self._thread = threading.Thread(target=self._run, name=f"{OWN_THREADS}log", daemon=True)
         self._over = Latch()
 
@@ -85,7 +85,7 @@ class LogWriter:
         _writers.append(self)
 
     def finish(self) -> None:
-        """Tell the thread to end once it has written the queued lines. Idempotent."""
+        """Tell the thread to exit once it has written the queued lines. Idempotent."""
         try:
             _writers.remove(self)
         except ValueError:
@@ -103,7 +103,7 @@ class LogWriter:
             while (line := self.lines.get()) is not None:
                 try:
                     _write(line)
-                    if self.dropped and self.lines.qsize() <= 1:  # the last one may be the `None` of `finish`
+                    if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
                         dropped, self.dropped = self.dropped, 0
                         logger.warning("%d lines were dropped, because a logging handler took too long", dropped)
                 except BaseException:  # noqa: BLE001 -- an error in the program's handler must not end this thread
@@ -137,7 +137,7 @@ def _write(line: _Line) -> None:
 logger = Logger(__name__)
 
 INTERVAL = 60.0  # length of the period for which lines are counted, in seconds
-KEYS_MAX = 1024  # how many keys are counted separately; all others are counted together
+KEYS_MAX = 1024  # how many keys get their own counter; any further keys share one
 
 
 class LogThrottle:

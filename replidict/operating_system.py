@@ -4,7 +4,7 @@ On Windows:
 
 1. A file can't be removed or renamed while a process has it open. So nobody can replace a lock file that is in use.
 2. A thread that waits for sockets can be woken only through a socket, not through a pipe.
-3. Ctrl-C does not interrupt a thread that waits for a lock. It is noticed when the wait ends.
+3. Ctrl-C does not interrupt a thread that waits for a lock. The signal is handled only after the wait.
 4. With `SO_REUSEADDR`, two processes can listen on the same port.
 """
 
@@ -32,7 +32,7 @@ DIRECTORY = getattr(os, "O_DIRECTORY", 0)
 """A flag for `os.open`, to open a directory. It is 0 on Windows, where directories can't be opened."""
 
 OPEN_FILES_STAY = sys.platform == "win32"
-"""Whether a file can't be removed or renamed while it is open (rule 1)."""
+"""True if the system prevents open files from being removed or renamed (rule 1)."""
 
 # `clock` is set at import, so that deadlines still work in tests that freeze time by patching the `time` module.
 if sys.platform == "win32":
@@ -127,7 +127,7 @@ def sync(path: str | os.PathLike[str]) -> None:
 def descriptor_limit() -> int:
     """Return how many files and sockets this process may have open. Windows has no such limit."""
     limit = sys.maxsize
-    if sys.platform != "win32":  # after a `return`, mypy would still look for `resource` on Windows
+    if sys.platform != "win32":  # with an early `return`, mypy would still look for `resource` on Windows
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit
 
@@ -143,8 +143,8 @@ def user_id() -> int:
 
 
 def listen_alone(sock: socket.socket) -> None:
-    """Allow a socket to be bound to a port that still has old connections, but not to a port on which another socket is
-    listening (rule 4)."""
+    """Let a socket bind to a port despite lingering connections, but not if another socket is listening on that port
+    (rule 4)."""
     if sys.platform == "win32":
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
     else:
@@ -161,8 +161,8 @@ def socket_error(code: int) -> OSError:
 class PipeEnd:
     """One end of a pipe that wakes a thread. On Windows it is a socket (rule 2).
 
-    The end is closed when nothing refers to this object any more. So a thread that uses `number` must keep a reference
-    to the object. Otherwise the system may already have given the number to another file.
+    The descriptor is closed when this object is garbage-collected. A thread that uses `number` must therefore keep a
+    reference to the object, or the system may reuse the number for another file.
     """
 
     def __init__(self, number: int, sock: socket.socket | None = None) -> None:
@@ -194,7 +194,7 @@ class PipeEnd:
 
 
 def pipe() -> tuple[PipeEnd, PipeEnd]:
-    """Return the ends of a new non-blocking pipe: first the end to read from and to poll, then the end to write to."""
+    """Create a non-blocking pipe. Returns its read end, which can be polled, and its write end."""
     if sys.platform == "win32":
         sockets = socket.socketpair()
         for each in sockets:

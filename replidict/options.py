@@ -17,8 +17,8 @@ CLOCK_DRIFT = 0.1
 fraction."""
 
 FRAME_MAX = 2**31
-"""The largest message that members accept from each other, and a node and its attached processes, in bytes. It does not
-depend on `Options`, so that these can be changed on one node after the other."""
+"""The maximum size of a message between members, or between a node and its attached processes, in bytes. It is
+independent of `Options`, so that options can be changed one node at a time."""
 
 MAY_BE_ZERO = ("snapshot_retain", "scrub_bytes_per_second")
 """The options that may be 0, which turns the feature off."""
@@ -54,7 +54,7 @@ class Options:
     without noticing."""
 
     lease_reads: bool = False
-    """Whether the leader answers linearizable reads without asking a majority while its lease lasts (thesis 6.4.1).
+    """Whether a leader with a valid lease answers linearizable reads without asking a majority (thesis 6.4.1).
     This is safe as long as no node's clock runs more than a tenth faster than another's. The clocks need not show the
     same time."""
 
@@ -76,8 +76,8 @@ class Options:
     """How many automatic snapshots are kept in the node's directory, for `ReplicatedDict.restore`. 0 disables them."""
 
     scrub_bytes_per_second: int = 256 * 1024
-    """How fast a node checks its whole database in the background, in bytes per second, to find damage before the data
-    is needed. 0 disables the check. With the default, a gigabyte takes about an hour."""
+    """The rate of the background check that scans a node's database for damage before the data is needed, in bytes per
+    second. 0 disables the check. With the default, a gigabyte takes about an hour."""
 
     history_entries: int = 100_000
     """How many changes to keys a node keeps in memory for watches: see `ReplicatedDict.watch`."""

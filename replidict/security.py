@@ -5,10 +5,10 @@ use both.
 
 Rules:
 
-1. A node listens beyond loopback only with TLS or a secret, or with `insecure=True`.
+1. Listening on a non-loopback address requires TLS, a secret or `insecure=True`.
 2. Only 127.0.0.0/8, ::1 and the name `localhost` count as loopback. Other names don't, whatever they resolve to.
 3. Certificate files are read when the node is opened, and again when they are replaced. So an invalid file is reported
-   by name right away, not when the next connection fails.
+   right away, with its name, not when the next connection fails.
 4. No secret or key appears in a repr, a message or a log line.
 
 What each mode provides:
@@ -103,7 +103,7 @@ class TLS:
 
 
 _Versions: TypeAlias = list[tuple[int, ...]] | None
-"""The inode, size and times of change of each certificate file, to notice when one is replaced. None if a file is
+"""The inode, size, mtime and ctime of each certificate file, used to detect a replacement. None if a file is
 missing."""
 
 
@@ -112,7 +112,7 @@ def _versions(tls: TLS) -> _Versions:
         found = [os.stat(each) for each in (tls.cert, tls.key, tls.ca)]
     except (OSError, TypeError):
         return None
-    # A change of the owner or the mode changes only `st_ctime_ns`, and may make a file readable.
+    # Include `st_ctime_ns`: chown and chmod change only this field, and may make a file readable.
     return [(each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for each in found]
 
 
@@ -122,7 +122,7 @@ class Security:
 
     mode: Mode
     loopback_only: bool = False
-    """Whether connections beyond loopback are forbidden, as they are in plain mode without `insecure=True`."""
+    """Whether only loopback connections are allowed. True in plain mode without `insecure=True`."""
     secret: bytes = field(default=b"", repr=False)
     tls: TLS | None = None
     host: str = ""
@@ -146,16 +146,16 @@ class Security:
         if self.tls is not None:
             versions = _versions(self.tls)  # do this first: the files may be replaced while they are being read
             server, client = _context(self.tls, True), _context(self.tls, False)
-            if self.server is not None:  # an open node can go on with its previous certificate
+            if self.server is not None:  # only on reload, when there is a previous certificate to fall back on
                 _check_as_peer(self.tls, self.host, server, client)
             self.certificate_ends = _end_of_certificate(self.tls.cert)
             self.server, self.client, self._read = server, client, versions
 
     def read_if_replaced(self) -> bool:
-        """Call `read_certificates` if the files are not the ones in use. Returns whether it was called.
+        """Call `read_certificates` if the files have changed since they were loaded. Returns whether it was called.
 
-        New files are ignored until two calls in a row find the same ones, because someone may still be copying them. If
-        they can't be used, this raises an error once. Further calls try again: a certificate may become valid later.
+        To avoid reading a partial copy, new files are loaded only once they are unchanged between two calls. If they
+        are unusable, the error is raised only once. Later calls retry, because a certificate may become valid.
         """
         found = None if self.tls is None else _versions(self.tls)
         if found != self._seen:
@@ -252,7 +252,7 @@ def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:
     """Return the host and port of `"host:port"` or `"[::1]:port"`. Raises `ReplidictError` if the address is invalid.
 
     The host is normalized: IPv6 in its shortest form, names in lower case and without a final dot. If `to_listen` is
-    set, hosts that stand for all addresses of the machine, such as `0.0.0.0` and `::`, are valid, too.
+    set, wildcard addresses, such as `0.0.0.0` and `::`, are valid, too.
     """
     host, colon, digits = address.rpartition(":")
     problem = ""
@@ -289,7 +289,7 @@ def member_of(address: str) -> str:
 
 
 def checked_address(address: object, name: str, *, to_listen: bool = False) -> str:
-    """Return an address in normalized form. Raises `ValueError` with the name of the argument if it is invalid."""
+    """Return an address in normalized form. If it is invalid, raises a `ValueError` that names the argument."""
     if not isinstance(address, str):
         raise ValueError(f"{name}: {address!r} is not an address: must be a str, 'host:port'")
     try:
@@ -318,7 +318,7 @@ def _host_and_port(address: str) -> tuple[str, int] | None:
 
 
 def _is_unspecified(host: str) -> bool:
-    """Whether this host stands for all addresses of a machine, even if it is spelled `0` or `0x0`."""
+    """Whether this host is a wildcard address such as `0.0.0.0`, including spellings like `0` or `0x0`."""
     ip = _ip(host)
     if ip is not None:
         return ip.is_unspecified
@@ -407,7 +407,7 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
 
 
 def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLContext) -> None:
-    """Let a node with these contexts connect to itself in memory. Raises `SecurityError` if its peers would refuse its
+    """Run an in-memory handshake between these two contexts. Raises `SecurityError` if peers would reject the node's
     certificate."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     caller = client.wrap_bio(to_client, to_server)

@@ -67,12 +67,12 @@ class Status:
     """The size of the log entries on disk, in bytes."""
 
     feature_level: int = 1
-    """The feature level of the cluster. It determines which operations can be used, because every member's release must
-    support them. It is 2 once all members run at least 0.2.0, and 3 once all run at least 0.3.0."""
+    """The feature level of the cluster. It limits the available operations to those that every member's release
+    supports. It is 2 once all members run at least 0.2.0, and 3 once all run at least 0.3.0."""
 
     watchers: int = 0
-    """The number of open watches in this process. If this process runs the node, those in attached processes are
-    included."""
+    """The number of open watches in this process. If this process runs the node, the watches of attached processes are
+    counted, too."""
 
     leases: int = 0
     """The number of open leases in the cluster."""
@@ -102,7 +102,7 @@ class Status:
     sharing: Literal["host", "attached"] | None = None
     """None if the node is not shared. Otherwise `"host"` in one of the processes that share it, and `"attached"` in the
     others. With `share=True`, none of these processes runs the node itself, but one of them still reports `"host"`, so
-    that it can do what must be done only once per machine."""
+    that it can take on tasks that must run only once per machine."""
 
     attached: tuple[int, ...] = ()
     """The ids of the other processes that are attached to this node."""
@@ -118,13 +118,13 @@ class Status:
     """Seconds since the last complete background check, or None if there was none."""
 
     room_bytes: int | None = None
-    """How many bytes this node can still store at once. That is about half of the free space on its disk, because
-    each value is written twice. At 0 or below, the node refuses new values (`DiskFull`), because it needs the remaining
-    space for restarts, reads and deletions."""
+    """The largest amount of new data that this node can accept right now, in bytes. This is about half of the free disk
+    space, because each value is written twice. At 0 or below, new values are rejected with `DiskFull`: the space that
+    is left is reserved for restarts, reads and deletions."""
 
     entries_deleted: int = 0
-    """How many log entries this node has deleted since it was opened because they conflicted with the leader's log
-    (Raft 5.3). It stays 0 as long as the leader does not change."""
+    """How many log entries conflicted with the leader's log and were deleted (Raft 5.3), since this node was opened. It
+    stays 0 as long as the leader does not change."""
 
     entries_resent: int = 0
     """How many log entries this node, as the leader, has sent to the same member more than once since it was opened. It
@@ -154,7 +154,7 @@ class LockInfo:
     """The text that the holder gave as `info`."""
 
     token: int
-    """The fencing token, which is larger than that of every earlier grant in the cluster."""
+    """The fencing token. It is larger than every token that the cluster has issued before."""
 
     since: float
     """When the lock was acquired, in seconds since the epoch, by this machine's clock."""

@@ -136,24 +136,23 @@ class SetOnce(threading.Event):
 #
 # Rules:
 #
-# 1. The threads are daemon threads, which the package ends itself. `concurrent.futures` can't be used, because its
+# 1. The threads are daemon threads, and the package stops them itself. `concurrent.futures` can't be used, because its
 #    executors refuse work once the main thread has ended.
-# 2. A thread must not start or join another one while it holds a lock that signal handlers or finalizers take. One of
-#    them could interrupt the thread at that moment, and would wait for the lock for ever.
-# 3. A node's thread never takes a lock of the `threading` module, because it could deadlock: another thread may hold
-#    that lock in `Thread.start`, interrupted by a signal handler that is waiting for the node.
+# 2. A thread must not start or join another thread while holding a lock that signal handlers or finalizers acquire. A
+#    handler or finalizer could interrupt it at that point and deadlock.
+# 3. A node's thread never acquires the `threading` module's internal locks. It would deadlock if another thread held
+#    one in `Thread.start` and was interrupted by a signal handler that waits for the node.
 
 
 OWN_THREADS = "replidict "
 """Prefix of the names of this package's threads."""
 
 STACK_BYTES = 8 * 1024 * 1024
-"""The stack size of this package's threads, in bytes. It applies even if the program has set another one with
-`threading.stack_size`, because SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take
-no memory."""
+"""The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
+SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory."""
 
 _FIRST_STEPS = 0.1
-"""How long a new thread may take to begin after `Thread.start` was interrupted, in seconds."""
+"""How long to wait for a new thread to start running after `Thread.start` was interrupted, in seconds."""
 
 _LAST_STEPS = 1.0
 """How long `join` waits for `is_alive` to become false after the thread's function has returned, in seconds."""
@@ -178,15 +177,15 @@ def in_own_thread() -> bool:
 def own_thread_name() -> str | None:
     """Return the name of the calling thread if it belongs to this package, otherwise None.
 
-    Use this instead of `threading.current_thread`. If that function does not know the thread (rule 3), it creates a
-    dummy object that is never removed.
+    Use this instead of `threading.current_thread`. For a thread that was started without `threading` (rule 3), that
+    function creates a dummy object that is never removed.
     """
     return _names.get(get_ident())
 
 
 def in_node_thread() -> bool:
-    """Whether the calling thread runs a node. Such a thread must not wait for any node, because that node may need this
-    thread."""
+    """Whether the calling thread runs a node. It must never wait for any node, because that node may need this thread
+    to make progress."""
     return get_ident() in _stepping
 
 
@@ -216,7 +215,7 @@ def start_program_thread(run: Callable[[], None], name: str, *, daemon: bool) ->
 
 def end_daemons_quietly() -> None:
     """If the interpreter is exiting, stop daemon threads from printing a traceback when their calls fail because the
-    dict is closed. Python ends other waiting daemon threads silently, too."""
+    dict is closed. Python also terminates blocked daemon threads silently."""
     if threading.main_thread().is_alive() or getattr(threading.excepthook, "func", None) is _unless_daemon:
         return
     threading.excepthook = partial(_unless_daemon, threading.excepthook)
@@ -297,7 +296,7 @@ class OwnThread:
 
 
 def await_exit(thread: threading.Thread) -> None:
-    """Wait until the interpreter has finished a thread whose function has returned."""
+    """Wait for a thread to exit completely after its function has returned."""
     # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
     patience = clock() + _LAST_STEPS
     while thread.is_alive() and clock() < patience:
@@ -349,12 +348,12 @@ class Call(Generic[Returned]):
             self._done()
 
     def refuse(self, error: ReplidictError) -> None:
-        """End the call with an error, without running its function."""
+        """Fail the call with an error, without running its function."""
         self._error = error
         self._end()
 
     def withdraw(self) -> bool:
-        """Cancel the call. Returns False if it may have begun."""
+        """Cancel the call. Returns False if it may already have started."""
         self._withdrawn = True
         return not self._begun
 
@@ -379,7 +378,7 @@ class Call(Generic[Returned]):
 
 
 class CallInThread(Call[Returned]):
-    """A call that may block for a long time, in a thread of its own."""
+    """Runs a call in a dedicated thread, because it may block for a long time."""
 
     def __init__(self, function: Callable[[], Returned], name: str) -> None:
         super().__init__(function)
@@ -396,10 +395,10 @@ class CallInThread(Call[Returned]):
 
 # -- thread pool ------------------------------------------------------------------------------------------------------
 #
-# A small pool of threads for work that may block. Threads start when there is work, and end when idle.
+# A small pool of threads for work that may block. Threads are started on demand, and exit when idle.
 
 
-IDLE = 5.0  # how long a thread waits for more work before it ends, in seconds
+IDLE = 5.0  # how long an idle thread waits for work before it exits, in seconds
 
 
 class Background(Protocol):
@@ -409,7 +408,7 @@ class Background(Protocol):
         """Queue a function call."""
 
     def close(self) -> None:
-        """Don't begin any more jobs."""
+        """Stop starting new jobs."""
 
     def join(self) -> None:
         """Wait until the current job has finished."""
@@ -480,7 +479,7 @@ class Workers:
                 del work  # otherwise this variable would keep the job's objects alive until the next job
         finally:  # also if a job raises SystemExit
             self._leave(place)
-            if self._work and not self._closed:  # check again, because `put` may have counted on this thread
+            if self._work and not self._closed:  # `put` may have queued a job while this thread was exiting
                 self._start()
 
     def _next(self, place: int) -> Callable[[], object] | None:

@@ -43,20 +43,20 @@ from replidict.storage import directory, schema
 #    or a power cut, at most the last transaction is half written ("torn").
 # 2. If a bad frame is followed by a frame of a later transaction with the same salts, the bad frame must have been
 #    synced before that transaction began. So the log is damaged.
-# 3. The header is synced before the first frame is written. So if the header is bad and data follows it, the log is
-#    damaged, unless it consists only of zeros (see `presize`).
+# 3. The header is synced before the first frame is written. So a bad header followed by data means that the log is
+#    damaged, unless the whole file is zeros (see `presize`).
 # 4. If only the last transaction is damaged, or if the log is truncated or missing, this check can't tell the damage
 #    from the effects of a crash. `HighWaterMark` detects these cases.
 #
 # These rules hold only for `durability="fsync"`. If commits are not synced, a power cut may tear several transactions.
-# If the file `UNSYNCED` exists, this may have happened, and the log is not checked.
+# The file `UNSYNCED` marks such a log, and the check is then skipped.
 
 
 HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 FRAMES = 1_000
-"""SQLite copies the log to the database (a checkpoint) when it has this many frames. A longer log would be copied less
-often, but the longest write would take longer."""
+"""SQLite copies the log to the database (a checkpoint) when it has this many frames. A higher limit would mean fewer
+checkpoints, but a higher worst-case write latency."""
 SPARE_BYTES = 1024 * 1024
 """Extra room in the log for one large transaction, in bytes."""
 
@@ -107,8 +107,8 @@ def check_wal(file: Path) -> str | None:
 
 
 def log_bytes(page_bytes: int) -> int:
-    """Return the size of the log, in bytes. The log may exceed it for a while, for example after a snapshot was
-    installed. SQLite truncates the log to this size the next time it starts over at the beginning of the file."""
+    """Return the normal size of the log, in bytes. The log may grow larger temporarily, for example when a snapshot is
+    installed. SQLite truncates it to this size the next time it resets the log."""
     size = FRAMES * (FRAME_HEADER_BYTES + page_bytes) + SPARE_BYTES
     return size + -size % SPARE_BYTES
 
@@ -165,13 +165,12 @@ def _checksum(data: bytes, start: tuple[int, int], swap: bool) -> tuple[int, int
 
 
 UNSYNCED = "unsynced"
-"""If this file exists, the write-ahead log was written with `durability="process"`, or could not be emptied when the
-node was opened. A power cut may then have torn more than the log's last transaction."""
+"""Marker file: a power cut may have torn more than the last transaction of the write-ahead log. It is created with
+`durability="process"`, or if the log could not be emptied at startup."""
 
 PATIENCE = 0.1
 """How long a write waits for another program that is reading the file, in seconds. Readers normally don't block writes.
-But if a reader finds SQLite's index of the write-ahead log half written, it takes the write lock while it reads the
-index again."""
+But a reader that finds SQLite's WAL index half written holds the write lock while it rereads the index."""
 
 DYING = 1.0
 """How long to wait for the operating system to close the files of a killed process, in seconds."""
@@ -199,8 +198,8 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
             if actual != expected:
                 what = f"{pragma} is {actual!r} instead of {expected!r}: its file system can't keep data safe"
                 raise _refusal(file, what)
-        # Keep SQLite's statement journals in memory, not in temporary files. They are small, because the only
-        # statements that replace many rows need none (see `Store._copy_snapshot`).
+        # Keep SQLite's statement journals in memory, not in temporary files. They stay small, because the only
+        # statements that replace many rows run without a journal (see `Store._copy_snapshot`).
         db.execute("PRAGMA temp_store = MEMORY")
         # Some builds of SQLite overwrite deleted data with zeros by default. With large values, this makes SQLite write
         # one and a half times as much.
@@ -241,8 +240,8 @@ def _empty_wal(db: sqlite3.Connection, file: Path) -> bool:
 
 
 def _may_shrink_from_now_on(db: sqlite3.Connection, file: Path) -> bool:
-    """If the database can't shrink, because an earlier release created it without `auto_vacuum`, replace it with a copy
-    that can. Returns True if it was replaced; `db` is then closed. If the disk has no room for a copy, nothing changes.
+    """If an earlier release created the database without `auto_vacuum`, replace it with a copy that has it and can
+    shrink. Returns True if it was replaced; `db` is then closed. Does nothing if the disk has no room for a copy.
     Raises `OSError`."""
     if db.execute("PRAGMA auto_vacuum").fetchone()[0]:
         return False

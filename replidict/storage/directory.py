@@ -35,8 +35,8 @@ from replidict.storage import schema
 # Rules:
 #
 # 1. Both the directory and the file `lock` in it are locked. People sometimes remove the file because they think it is
-#    stale, but then the directory itself is still locked. The file is locked, too, because releases before 0.2.0 check
-#    only that.
+#    stale, but then the directory itself is still locked. The file lock is still needed, because releases before 0.2.0
+#    don't check the directory lock.
 # 2. If the lock file is removed, another process can create and lock a new one. So a node checks that the file it has
 #    locked is still at its path, both after locking it and regularly afterwards.
 # 3. A process can hand the lock over to another one by sending it the file descriptors, because `flock` locks belong to
@@ -65,9 +65,8 @@ class DirectoryLock:
     """The lock on a node's directory, held until `release` is called."""
 
     def __init__(self, directory: Path, handed_over: Sequence[int] = ()) -> None:
-        """Take the lock. If another process is handing it over, `handed_over` contains the `descriptors` received from
-        that process. Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking
-        fails."""
+        """Take the lock. In a handover, `handed_over` contains the `descriptors` received from the previous holder.
+        Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
         self._file = directory / NAME
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
         self._taken_over = self._told = False
@@ -111,8 +110,8 @@ class DirectoryLock:
     def check(self) -> None:
         """Check that the locked file is still at its path. If it was removed, create and lock a new one.
 
-        If another process has already created and locked a new one, the first call that notices this does nothing. The
-        next call raises `StorageError` if the other process still holds its lock.
+        If another process has already locked a new file, this is tolerated once. The next call raises `StorageError` if
+        that process still holds the lock.
         """
         if not self._held or self._is_in_place():
             return
@@ -164,8 +163,8 @@ class DirectoryLock:
 
 @contextmanager
 def new_file(path: str | os.PathLike[str]) -> Iterator[tuple[Path, Path]]:
-    """A context manager for creating a file. It yields two paths: a temporary one, at which the block must write and
-    sync the file, and the final one, to which the file is moved after the block.
+    """A context manager for creating a file. It yields a temporary path and the final path. The block must write and
+    sync the file at the temporary path; the file is then moved to the final path.
 
     Raises `FileExistsError` if there is a file at the final path before or after the block, `ValueError` if `path`
     can't be the path of a file, or another `OSError` if the file can't be moved there.
@@ -234,15 +233,15 @@ DISK_CURE = (
 """What to do about a disk that fails, is full, or is not writable."""
 
 RESERVE = 8 * 1024 * 1024
-"""How much disk space a node keeps free, in bytes. On a small disk, it keeps only an eighth of the disk's size free.
-When values have filled the rest, the node needs this space to start, to delete keys and to compact the log."""
+"""The disk space that a node reserves for starting up, deleting keys and compacting the log, in bytes. Values may not
+use this space. On small disks, the reserve is capped at an eighth of the disk's size."""
 
 MEASURE_EVERY = 1024 * 1024
 """A node measures the free disk space again after writing at most this many bytes, because other programs use the disk,
 too."""
 
 COMMIT_BYTES = 16 * 1024
-"""How many bytes a commit adds to the write-ahead log in addition to keys and values."""
+"""The overhead of a commit in the write-ahead log, in bytes, not counting keys and values."""
 
 MEMORY_CURE = "Give the process more memory, then open it again: what was acknowledged is there."
 """What to do when a process is out of memory."""
@@ -256,8 +255,8 @@ DAY = 24 * 3600.0
 
 
 class Forecast:
-    """Warns at most once a day that the disk is full, or that it will be full within a week if it keeps filling up as
-    fast as in the last day."""
+    """Warns at most once a day that the disk is full, or will be full within a week at the growth rate of the last 24
+    hours."""
 
     def __init__(self) -> None:
         self._hours: deque[tuple[float, int]] = deque()  # (time, free bytes) for each hour of the last day
@@ -284,8 +283,8 @@ class Forecast:
 
 
 def in_words(error: BaseException) -> str:
-    """Return the message of an error. It begins with the name of the error's class, unless SQLite or the system raised
-    the error."""
+    """Return the message of an error. The message is prefixed with the error's class name, except for SQLite and
+    operating system errors."""
     if isinstance(error, sqlite3.Error | OSError):
         return str(error)
     return f"{type(error).__name__}: {error}".removesuffix(": ")
@@ -300,14 +299,14 @@ def is_damage(error: BaseException) -> bool:
 
 
 def reserve_of(directory: Path) -> tuple[int, int]:
-    """Return how many bytes are free on a directory's disk, and how many bytes a node keeps free there. Raises
-    `OSError`."""
+    """Return the free space on a directory's disk and the size of the node's reserve on that disk, both in bytes.
+    Raises `OSError`."""
     disk = shutil.disk_usage(directory)
     return disk.free, min(RESERVE, disk.total // 8)
 
 
 def spare_reserve(directory: Path, needed: int = 0) -> None:
-    """Raise `OSError` if writing `needed` more bytes would use up some of the space that a node keeps free."""
+    """Raise `OSError` if writing `needed` more bytes would cut into the node's reserve (see `RESERVE`)."""
     free, reserve = reserve_of(directory)
     if free - needed < reserve:
         raise OSError(
@@ -370,9 +369,9 @@ SUPERSEDED = "superseded"
 how to bring the node back. See `supersede`."""
 
 DIVERGED = "diverged"
-"""If this file exists, the node must not be opened again. The file gives the reason: the node's state differed from the
-state of the other members, its database differed from its state in memory, or the node had lost its disk and then
-founded its cluster a second time. See `leave_note`."""
+"""If this file exists, the node must not be opened again. The file gives one of three reasons: the node's state
+diverged from the other members; its database diverged from its state in memory; or it lost its disk and then founded
+its cluster a second time. See `leave_note`."""
 
 _ID = re.compile(b"[0-9a-f]{32}")
 
@@ -414,8 +413,8 @@ class Directory:
     """The locked directory of one node. `close` releases the lock."""
 
     def __init__(self, path: str | os.PathLike[str], handed_over: Sequence[int] = ()) -> None:
-        """Create the directory if necessary, and lock it. If another process is handing its lock over, `handed_over`
-        contains the descriptors of the lock, received from that process. Raises `StorageError`."""
+        """Create the directory if necessary, and lock it. In a handover, `handed_over` contains the lock's descriptors,
+        received from the previous holder. Raises `StorageError`."""
         check_sqlite()
         self.path = absolute(path)
         self.file = self.path / FILE_NAME
@@ -513,8 +512,8 @@ class InUseError(StorageError):
 
 
 def sync_name(path: Path) -> None:
-    """Sync the parent of a new directory, so that the directory's name is on disk. Does nothing if this user may not
-    read the parent. Raises `OSError`."""
+    """Sync the parent of a new file or directory, so that the new name is on disk. Does nothing without read permission
+    on the parent. Raises `OSError`."""
     with suppress(PermissionError):
         sync(path.parent)
 
@@ -572,8 +571,8 @@ def supersede(directory: Path, old: str, new: str, founder: str, at: str) -> str
 
 
 def leave_note(directory: Path, text: str) -> str:
-    """Create the file `DIVERGED` with this text, so that the node is never opened again. If the file can't be written,
-    returns a sentence that says so, for the end of the node's error message. Otherwise returns an empty string."""
+    """Create the file `DIVERGED` with this text, so that the node is never opened again. Returns an empty string on
+    success. On failure, returns a sentence to append to the node's error message."""
     try:
         _write_whole(directory / DIVERGED, f"{text}\n")
     except StorageError as error:
@@ -582,7 +581,7 @@ def leave_note(directory: Path, text: str) -> str:
 
 
 def _write_whole(path: Path, text: str) -> None:
-    """Write a file that is either complete or missing after a crash. Raises `StorageError`."""
+    """Write a file atomically, so that a crash can't leave it half written. Raises `StorageError`."""
     made = path.with_suffix(".new")
     try:
         make_private(made)

@@ -5,15 +5,15 @@ that it acknowledged can make the cluster lose committed writes.
 
 Rules:
 
-1. The mark is written after each commit, but never synced. After a power cut it may be out of date, but it never claims
-   more than the database had synced. So a database that is behind the mark has lost something.
+1. The mark is written after each commit, but never synced. After a power cut it may be stale, but it is never ahead of
+   what the database had synced. So a database that is behind the mark has lost data.
 2. The file has two slots in different sectors, each with a checksum. They are written alternately, so if a crash leaves
    one of them half written, the other is intact. If neither can be read, the database is not checked.
 3. The log's last index decreases only when entries are truncated or a snapshot replaces them. `cuts` counts how often
    that happened. The last index of the database is compared with the mark's only if `cuts` is the same in both.
-4. A third sector stores the index up to which this node has applied its log. The log itself does not contain this
-   index: each entry records only what was committed when the entry was written. The third sector is not updated after
-   every entry, so the node may have applied a few more.
+4. A third sector stores the index up to which this node has applied its log. The log can't provide this index, because
+   each entry records only the commit index at the time it was written. The sector is not updated after every entry, so
+   it may lag slightly.
 """
 
 from __future__ import annotations

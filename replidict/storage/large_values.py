@@ -14,7 +14,7 @@ from replidict.storage.schema import FileFormat, has_large, put
 
 # -- rows with large values -------------------------------------------------------------------------------------------
 #
-# Reads rows of the state table. Large values are stored separately, and are put back into the rows here, as `log_rows`
+# Reads rows of the state table. The query fills in the large values, which are stored separately, just as `log_rows`
 # does for the log.
 
 
@@ -46,7 +46,7 @@ def state_rows(file_format: int, database: str = "main") -> str:
 # 2. If a row of the state table refers to a large value, its own column `value` is empty, and a row of `large_state`
 #    has the id of the large value. At most one row of the state table refers to each large value.
 # 3. A large value is deleted once neither the log nor the state table refers to it. It is written and deleted in the
-#    same transactions as the rows that refer to it, so even after a crash, they always match.
+#    same transactions as the rows that refer to it, so the tables stay consistent even after a crash.
 # 4. The checksum of a row covers its large values, too.
 # 5. Only a node's own file stores large values separately, and only from format 3 on. Rows in memory, messages,
 #    snapshots and backups contain their large values, and digests are computed from such complete rows.
@@ -54,7 +54,7 @@ def state_rows(file_format: int, database: str = "main") -> str:
 
 LARGE_BYTES = 16 * 1024
 """Values longer than this many bytes are stored separately. For shorter values, the extra row would cost more than it
-saves. This limit must be at least 255, because `_large` does not find shorter values."""
+saves. Must be at least 255: `_large` can't find values of 255 bytes or less."""
 
 _PUT_VALUE = ("INSERT INTO large_value(id, at, value) VALUES", "")
 _DELETE_VALUE = ("DELETE FROM large_value WHERE id IN (VALUES", ")")
@@ -158,9 +158,9 @@ class LargeValues:
         return sum(len(row.value) for row in changes.rows if row.value is not None and len(row.value) > LARGE_BYTES)
 
     def follow(self, changes: Changes, changed: Iterable[int], rows: list[StateRow]) -> list[StateRow]:
-        """Update `large_value` and `large_state`, just before the caller updates the state table. `changed` has the
-        positions of all state rows that the caller will write or delete, and `rows` are the rows that it will write.
-        Returns these rows, with an empty value wherever the value is already in `large_value`."""
+        """Update `large_value` and `large_state`, just before the caller updates the state table. `changed` contains
+        the positions of all state rows to be written or deleted, and `rows` contains the rows to be written. Returns
+        `rows`, with the values that are already in `large_value` left empty."""
         if self.referring:
             gone = self.referring.keys() if changes.cleared else self.referring.keys() & changed
             self._release([(position, self.referring.pop(position)) for position in list(gone)])
@@ -214,8 +214,8 @@ def values(command: cmd.Command) -> Iterator[bytes]:
 
 
 def stores_value(operation: cmd.Operation | cmd.Write) -> bool:
-    """Whether an operation may store a value, and is therefore refused while the disk is full. That includes
-    increments, which create keys, although the sum is not part of the command."""
+    """Whether an operation may store a value, and is therefore refused while the disk is full. This includes
+    increments: they can create keys, even though the command doesn't contain the resulting value."""
     match operation:
         case cmd.Increment():
             return True

@@ -26,16 +26,15 @@ from replidict.storage.schema import Damage, LogStart, checked, has_large, log_c
 
 
 MEMORY_BYTES = 32 * 1024 * 1024
-"""How many bytes of entries may stay in memory for followers that lag a little. When there are more, applied entries
-are dropped from memory until only half as many bytes are left."""
+"""The size limit of the entries cached in memory for slightly lagging followers, in bytes. Above this limit, applied
+entries are evicted until the cache is down to half of it."""
 
 ROWS_AT_ONCE = 256
-"""At most this many entries are read from SQLite in one call. SQLite releases the GIL for each row, and if other
-threads are computing, the node's thread has to wait each time to get it back: reading 3,000 rows took more than a
-second."""
+"""At most this many entries are read from SQLite in one call. SQLite releases the GIL for each row, and reacquiring it
+is slow when other threads are CPU-bound: reading 3,000 rows then took more than a second."""
 
 OVERHEAD = 64
-"""How many bytes an entry takes in addition to its command, both in memory and in SQLite. This is an estimate."""
+"""The estimated overhead of an entry in bytes, not counting its command. Applies both in memory and in SQLite."""
 
 
 class CachedLog:
@@ -45,8 +44,8 @@ class CachedLog:
         self, start: LogStart, sizes: list[int], tail: list[Entry], read: Callable[[int, int, int], list[Entry]]
     ) -> None:
         """`sizes` has the length of each command on disk, and `tail` has the most recent entries, which are kept in
-        memory. `read(first, last, max_bytes)` reads entries from the table. It returns at least one, even if that is
-        longer than `max_bytes`."""
+        memory. `read(first, last, max_bytes)` reads entries from the table. It returns at least one, even if that entry
+        is larger than `max_bytes`."""
         self.deleted_entries = 0
         self._read = read
         self.reset(start, sizes, tail)
@@ -165,7 +164,7 @@ class CachedLog:
             self._forget(min(applied_index, self.durable_index), MEMORY_BYTES // 2)
 
     def _forget(self, last: int, enough: int) -> None:
-        """Drop entries up to `last` from memory, the oldest first, until the others take at most `enough` bytes."""
+        """Evict entries up to `last`, oldest first, until the cached entries take at most `enough` bytes."""
         count = 0
         for entry in self._memory:
             if entry.index > last or self._memory_bytes <= enough:
@@ -177,7 +176,7 @@ class CachedLog:
 
 # -- log table --------------------------------------------------------------------------------------------------------
 #
-# Reads log entries from their table. Large values are stored separately, and are put back into the rows here (see
+# Reads log entries from their table. Large values are stored separately, so they are reinserted into the rows here (see
 # `LargeValues`).
 
 
@@ -268,7 +267,7 @@ def read_entries(db: sqlite3.Connection, file_format: int, first: int, last: int
 
 
 def _fitting(entries: Iterable[Entry], max_bytes: int) -> list[Entry]:
-    """Return the first of these entries: as many as fit into `max_bytes`, but at least one if there are any."""
+    """Return as many leading entries as fit into `max_bytes`, but at least one if there are any."""
     found: list[Entry] = []
     size = 0
     for entry in entries:
@@ -285,8 +284,8 @@ def _fitting(entries: Iterable[Entry], max_bytes: int) -> list[Entry]:
 
 
 COMPACT_STEP = 20_000
-"""The maximum number of log entries to delete in one transaction. Deleting more would delay writes that arrive
-meanwhile. Deleting fewer would let the log grow, because many writers can add that many between two steps of the state
+"""The maximum number of log entries to delete in one transaction. A higher limit would delay concurrent writes. A lower
+one would let the log grow, because under heavy load this many entries can be appended between two updates of the state
 table."""
 
 LOG_RETAIN_BYTES = 64 * 1024 * 1024

@@ -1,4 +1,4 @@
-"""Reads the disk of a stopped node, and founds a new cluster from it if the old one has lost its quorum for good."""
+"""Inspects a stopped node's disk, and recovers a cluster from it after a permanent loss of quorum."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from replidict.storage.store import Store
 #
 # Rules:
 #
-# 1. The database and its write-ahead log are not changed. SQLite only creates an index beside them (`-shm`). If it
-#    can't create that, a copy of the files is read instead.
+# 1. The database and its write-ahead log are not changed. SQLite only creates an index beside them (`-shm`). If that
+#    fails, a copy of the files is read instead.
 # 2. The directory's lock is taken in shared mode, so that no process opens the node in the meantime. A shared lock
 #    needs no permission to write.
 # 3. The file is checked in the same way as when the node starts. If it is damaged, everything that can still be read is
@@ -92,7 +92,7 @@ class Inspected:
     """Whether there is a high-water mark. Without one, an old copy of the file can't be recognized."""
 
     unsynced: bool
-    """Whether a power cut may have removed acknowledged writes, for example because the node last ran with
+    """Whether acknowledged writes may have been lost in a power cut, for example because the node last ran with
     `durability="process"`."""
 
     recovered: schema.Recovered | None
@@ -259,11 +259,11 @@ def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, mach
 
 # -- recover cluster --------------------------------------------------------------------------------------------------
 #
-# Founds a new cluster from the most advanced disk, after the old cluster has lost its quorum for good.
+# Founds a new cluster from the most advanced disk, after the old cluster has permanently lost its quorum.
 #
 # This is like etcd's `--force-new-cluster` or the `peers.json` of HashiCorp's Raft, and nearly as dangerous: entries
 # that only the lost nodes had are gone. If these nodes come back, the founder tells them to stop (see
-# `raft.elections`). If it can't reach them, a majority of them may continue the old cluster.
+# `raft.elections`). If the founder can't reach them and they form a majority, they may keep the old cluster running.
 #
 # Rules:
 #
@@ -273,22 +273,23 @@ def _damage(db: sqlite3.Connection, file: Path, mark: HighWaterMark | None, mach
 # 2. The new cluster gets a new id, and the founder gets a new identity, so the founder and the old members do not
 #    accept each other as peers.
 # 3. All entries in the log are kept and count as committed, because any of them may have been acknowledged. Two entries
-#    are added. One makes this node the only member, in a new term. The other raises the last lock token far above all
-#    known ones. The revision is raised, too, but only when the node starts (`Store.skip_revisions`). Until then, the
-#    changes get ordinary revisions. If an entry was not committed, the lost nodes may have given its revision to
-#    another change.
+#    are added. The first makes this node the only member, in a new term. The second raises the last lock token far
+#    above all known tokens. The revision is raised, too, but only after the node has started and applied its log
+#    (`Store.skip_revisions`). So the existing entries get ordinary revisions, and the lost nodes may have used the
+#    revision of an uncommitted entry for a different change.
 # 4. First, the other disks are marked as superseded, so that their nodes can't be opened any more. Then the chosen disk
 #    is changed in one transaction. If the command crashes between these steps, it can be repeated.
 # 5. The high-water mark stays as it is: a later term and a longer log don't contradict it.
-# 6. The command says that nothing was lost only if that is certain, except that a disk may be an older copy: if the
-#    high-water mark was copied, too, nothing shows that. If the command has the disks of a majority of the voters, the
-#    most advanced of these disks has every committed entry. But the command can't always tell which configuration
-#    was the last committed one, so it needs the disks of a majority for each configuration that may have been the last.
-#    There can't be a later committed configuration that is on none of these disks: members change one at a time, so any
-#    majority of one configuration has a node in common with any majority of the next (thesis 4.1). A voter's disk
-#    counts only if it has the voter's identity and a high-water mark, and if its commits were synced.
-# 7. The founder records that its cluster was recovered and whether writes may have been lost. It also records what it
-#    needs to know to tell the old members to stop.
+# 6. The command reports that nothing was lost only if that is certain. The one exception is an older copy of a disk
+#    that includes the high-water mark, because such a copy can't be detected. If the command has the disks of a
+#    majority of the voters, the most advanced of these disks has every committed entry. But the command can't always
+#    tell which configuration was the last committed one, so it needs the disks of a majority for each configuration
+#    that may have been the last. No later configuration can have been committed without reaching one of these disks:
+#    members change one at a time, so any majority of one configuration has a node in common with any majority of the
+#    next (thesis 4.1). A voter's disk counts only if it has the voter's identity and a high-water mark, and if its
+#    commits were synced.
+# 7. The founder records that its cluster was recovered and whether writes may have been lost. It also records the old
+#    cluster's details, so that it can tell the old members to stop.
 
 
 @dataclass(frozen=True)
@@ -321,13 +322,13 @@ class Survivors:
 
     @property
     def likely(self) -> bool:
-        """Like `certain`, but assumes that there was no later change of the members that none of these disks has
-        recorded. Half of the voters is then enough."""
+        """Like `certain`, but assumes that every membership change reached at least one of these disks. Half of the
+        voters is then enough."""
         return all(2 * here >= voters for here, voters in self._here())
 
     def _here(self) -> list[tuple[int, int]]:
         """For each configuration that may be the last committed one, return the number of voters whose disks can be
-        relied on (rule 6), and the number of all its voters.
+        relied on (rule 6), and the total number of voters.
 
         There are at most two such configurations, because one is committed before the next is appended.
         """
@@ -403,7 +404,7 @@ class Survivors:
         return new
 
     def _rewrite(self, new: schema.Identity, recovered: schema.Recovered, undo: ExitStack) -> None:
-        """Write the new cluster to the chosen disk. `undo` does not run once the new cluster may exist."""
+        """Write the new cluster to the chosen disk. `undo` is cancelled once the commit may have succeeded."""
         chosen, file = self.chosen, self.chosen.path / FILE_NAME
         index, term = chosen.last_index + 1, max(chosen.vote.term, chosen.last_term) + 1
         alone = cmd.Configuration([new.address], [], {new.address: new.node_id})

@@ -87,8 +87,8 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pins(msgspec.Struct, frozen=True, array_like=True):
-    """Maps each peer's address to the id of the node that was first seen there. This shows when a node has lost its
-    disk, because it then comes back with another id."""
+    """Maps each peer's address to the id of the node that was first seen there. This detects a node that has lost its
+    disk, because such a node comes back with a different id."""
 
     node_ids: dict[str, str]
 
@@ -136,7 +136,7 @@ class Recovered(msgspec.Struct, frozen=True, array_like=True):
 
 
 def old_clusters(recovered: Recovered | None) -> dict[str, Recovered]:
-    """Return the recoveries that led to a cluster, by the id of the old cluster. `recovered` is the last one."""
+    """Return the recoveries that led to a cluster, keyed by old cluster id. `recovered` is the most recent one."""
     found = {}
     while recovered is not None:
         found[recovered.cluster_id] = recovered
@@ -195,8 +195,8 @@ class Damage(Exception):
 
 
 def checked(rows: sqlite3.Cursor | Generator[Any], crc_of: Callable[..., int], what: str) -> Generator[Any]:
-    """Yield rows without their last column, which is the checksum of the others. Raises `Damage` if it is wrong. `what`
-    says which row it is, with `{}` for the first column."""
+    """Yield rows without their last column, which is the checksum of the others. Raises `Damage` on a mismatch. `what`
+    names the row in the error message, with `{}` standing for the first column."""
     with closing(rows):  # an error's traceback would keep the cursor alive, and the file open
         for row in rows:
             content = row[:-1]
@@ -259,8 +259,8 @@ def later_number(known: int) -> int:
     """Return a revision or lock token that is higher than all earlier ones, even if the most recent ones are unknown.
 
     `known` is the highest number that is known to have been used. The result is at least 2**20 times the current time
-    in seconds since the epoch. No cluster has got that far, because none uses more than 2**20 numbers per second.
-    JavaScript can represent these numbers exactly until the year 2242.
+    in seconds since the epoch. No cluster can have reached that number, because none uses more than 2**20 numbers per
+    second. JavaScript can represent these numbers exactly until the year 2242.
     """
     return max(known + (1 << 20), int(time.time()) << 20)
 
@@ -273,12 +273,12 @@ def later_number(known: int) -> int:
 #
 # 1. The format depends on the highest feature level in the file's log. When the node writes a log entry that raises the
 #    level, or installs a snapshot with a higher level, the same transaction also upgrades the file. From then on, older
-#    releases refuse to open the file, because they would misread it. Until then, the node can go back to an older
+#    releases refuse to open the file, because they would misread it. Until then, the node can be downgraded to an older
 #    release. A file that is restored from a backup has the latest format from the start.
 # 2. Format 1 is that of release 0.1.0. From level 2 on, the format of each level has an even number (level 2: 2, level
 #    3: 4). These formats also have a table `kept`, whose named rows contain the replicated state other than keys and
 #    sessions.
-# 3. The odd number after each even one means the same format, but with the tables for large values. From level 2 on, a
+# 3. Adding 1 to an even format number gives the same format plus the tables for large values. From level 2 on, a
 #    node's own file is upgraded to this format when the first large value is written. Snapshots never have these
 #    tables.
 
@@ -414,12 +414,12 @@ def create(connection: sqlite3.Connection) -> None:
 #
 # Inserts many rows with few statements.
 #
-# `executemany` releases the GIL for each row. If other threads are computing, it has to wait up to a switch interval
-# each time to get the GIL back. A statement with many rows releases the GIL only once, and is faster even without other
+# `executemany` releases the GIL for each row. If other threads are CPU-bound, reacquiring the GIL can take a whole
+# switch interval each time. A statement with many rows releases the GIL only once, and is faster even without other
 # threads.
 
 
-_MANY = 256  # rows in one statement; there are only a few sizes, so that SQLite can reuse compiled statements
+_MANY = 256  # rows per statement; using only a few sizes lets SQLite reuse prepared statements
 _SOME = 32
 
 

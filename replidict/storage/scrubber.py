@@ -11,17 +11,17 @@ Rules for reading:
 2. Each row is checked against its checksum, and compared with the copy in memory. Changes are made in memory first, and
    reach the state table later. So a row is not compared if it has a newer version in memory. If a row is missing in
    memory, its removal must be one of the changes that have not reached the table yet.
-3. Missing rows are found by counting. Rows that are added during a pass are counted, too, and rows that are removed
-   after they were counted are subtracted again.
+3. Missing rows are found by counting. Rows added during a pass are included in the count, and rows removed after being
+   counted are subtracted.
 4. If a row differs from its copy in memory but has a correct checksum, the node would not notice this at its next
    start. So the scrubber leaves a note in the directory, which prevents the node from being started again.
 
 Rules for removing pages:
 
-5. The file shrinks only by as many pages as have been free for a while. The log and large values free pages and need
-   new ones all the time, and writes would be slower if the file shrank and grew each time.
-6. Writes have to wait while a step runs. So each step is small, and while there are writes, all steps together take
-   only a small share of the thread's time.
+5. Only pages that have been free for a while are removed. The log and large values constantly free and allocate pages,
+   and shrinking and regrowing the file each time would slow down writes.
+6. A step blocks writes. So each step is small, and under write load, the steps take only a small share of the thread's
+   time.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ PIECE_BYTES = 64 * 1024
 """How many bytes of the file are read at a time (rule 1). This takes about a millisecond."""
 
 ROW_BYTES = 128
-"""Each row counts as this many bytes in addition to its size, because even a short row takes time to read."""
+"""A fixed cost in bytes that is added to each row's size, because even a short row takes time to read."""
 
 PIECE_SECONDS = 0.002
 """How long reading a piece may take, in seconds. Even a small piece can take a long time: SQLite releases the GIL for
-each row, and if other threads are computing, it gets the GIL back only after a switch interval."""
+each row, and if other threads are CPU-bound, reacquiring it takes a whole switch interval."""
 
 SHARE = 0.05
-"""The largest share of its time that the node's thread may spend on reading."""
+"""The maximum fraction of the node thread's time that is spent on scrubbing."""
 
 REST = 5.0
 """A new pass over the file starts at least this many seconds after the previous one started. The first pass starts this
@@ -67,18 +67,18 @@ many seconds after the node was opened."""
 
 _pack = msgspec.msgpack.encode
 _LATER = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN)
-"""If one of these errors occurs, the piece is read again later. They don't mean that the file is damaged:
+"""After one of these errors, the read is retried later. They don't mean that the file is damaged:
 either another connection is using it, or this process has run out of file descriptors."""
 
 
 class Scrubber:
-    """Reads the file of one node again and again. Only the node's thread uses it."""
+    """Repeatedly scans one node's file for damage. Only the node's thread uses it."""
 
     def __init__(
         self, store: Store, machine: StateMachine, directory: Path, rate: int, clock: Callable[[], float]
     ) -> None:
-        """`rate` is how many bytes to read per second; 0 disables reading. The note of rule 4 is left in
-        `directory`."""
+        """`rate` is how many bytes to read per second; 0 disables reading. `directory` is where the note is written if
+        a row differs from memory (rule 4)."""
         self.passes = self.bytes = 0
         """How many times the whole file has been read, and how many bytes have been read in total."""
         self.ended: float | None = None
@@ -180,8 +180,8 @@ class Scrubber:
             self._count = None
 
     def _changed(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
-        """Return which rows have changes that are not in the tables yet. `what` is a function that selects these rows
-        from a `Changes` object, and returns their positions, numbers or names."""
+        """Return the rows that have changes not yet written to the tables. `what` extracts the positions, numbers or
+        names of the relevant rows from a `Changes` object."""
         return {each for changes in self._store.table.gathered for each in what(changes)}
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
@@ -275,9 +275,8 @@ SHRINK_PAGES = 256
 the file."""
 
 BESIDE_WRITES, IDLE = (0.004, 0.01), (0.01, 0.5)
-"""Limits for removing pages. `BESIDE_WRITES` applies while there are writes, and `IDLE` while there are none. The first
-number of each is how long one step may take, in seconds, not counting the sync at its end. The second is the largest
-share of the thread's time that all steps together may take."""
+"""Limits for removing pages: `BESIDE_WRITES` under write load, `IDLE` otherwise. Each is a pair: the maximum duration
+of a step in seconds (excluding the final sync), and the maximum fraction of the thread's time spent on steps."""
 
 
 class Shrinker:

@@ -46,14 +46,14 @@ CHECK_ROWS = 256
 """How many rows are checked between pauses. Checking this many takes a fraction of a millisecond."""
 
 COPY_BYTES = 4 * 1024 * 1024
-"""SQLite calls `look_up` after it has copied about this many bytes, or a thousand rows if that is sooner. This can take
-a while, because SQLite doesn't hold the GIL while it copies."""
+"""SQLite calls `look_up` after it has copied about this many bytes, or a thousand rows if that is sooner. Long
+intervals are harmless, because SQLite doesn't hold the GIL while it copies."""
 
 STEPS_A_ROW = 5
 """Roughly how many steps SQLite's virtual machine takes for each row."""
 
 PAUSE = 0.0005
-"""How long a pause is, in seconds."""
+"""The length of each pause during a long read, in seconds (rule 3)."""
 
 
 def nothing() -> None:
@@ -96,7 +96,7 @@ def create(source_uri: str, target: Path) -> Snapshot:
 
 def check_source(uri: str, name: str) -> None:
     """Raise `StorageError` if a node's file is damaged. This is called when a snapshot of the file has turned out to be
-    damaged. The error text calls the file `name`."""
+    damaged. `name` identifies the file in the error message."""
     try:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             db.execute("BEGIN")
@@ -237,8 +237,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> Non
 # 2. The node founds a cluster of its own, with a new cluster id and a new identity, and is its only voter. So the node
 #    and the members of the old cluster do not accept each other as peers.
 # 3. The keys, their order, their values, their revisions and the log index are taken from the backup. The log is empty.
-# 4. The sessions in the backup are dropped. Only processes that use the old cluster need them, to repeat their writes
-#    there.
+# 4. The sessions in the backup are dropped. They are only needed for retrying writes in the old cluster.
 # 5. New revisions and lock tokens begin far above those in the backup, because the old cluster may have used higher
 #    ones since the backup. Otherwise, for example, an ETag from the old cluster could match a different value here.
 
@@ -286,8 +285,8 @@ def restore(backup: Path, path: Path, address: str) -> None:
 
 
 def _skip_numbers(db: sqlite3.Connection) -> int:
-    """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns how many rows `kept`
-    then has."""
+    """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns the new number of
+    rows in `kept`."""
     kept = dict(kept_rows(db))
     token = msgspec.msgpack.decode(kept["token"], type=int) if "token" in kept else 0
     changed = {"token": msgspec.msgpack.encode(schema.later_number(token))}

@@ -1,4 +1,4 @@
-"""The tables that hold the state. They are written a little later than the log, and loaded when a node starts."""
+"""The tables that hold the state. They lag slightly behind the log, and are loaded when a node starts."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 
 # -- dict table -------------------------------------------------------------------------------------------------------
 #
-# Writes the state to its tables, a little later than the log.
+# Writes the state to its tables, which lag slightly behind the log.
 #
 # Rules:
 #
-# 1. When log entries are applied, their changes gather in memory. Each step writes some of these changes to the tables,
-#    beginning with the oldest. The changes stay in memory until the step's transaction is committed.
-# 2. Changes gather for a while before they are written, so that a key that changes often is written only once. But they
-#    don't gather for too long, because a restarted node must apply all log entries that the tables do not include.
-# 3. A step has a transaction of its own, after the messages and answers that depend on the last commit have been sent.
-#    So a caller waits for it only if its write arrives meanwhile. The steps are small, but large enough to keep up with
-#    the entries that are applied.
-# 4. A short command can remove many keys, and one step must delete all their rows. That step waits until a few more
-#    entries have been applied, so that no write has to wait for both the command and the step.
+# 1. When log entries are applied, their changes are buffered in memory. Each step writes some of these changes to the
+#    tables, beginning with the oldest. The changes stay in memory until the step's transaction is committed.
+# 2. Buffering means that a frequently changed key is written only once. The buffer is kept small, though, because a
+#    restarted node must replay all log entries that the tables do not include.
+# 3. Each step runs in its own transaction, after the messages and answers that depend on the last commit have been
+#    sent. So a step only delays writes that arrive while it is running. The steps are small, but large enough to keep
+#    up with the entries that are applied.
+# 4. A short command can remove many keys, and one step must delete all their rows. That step is deferred until a few
+#    more entries have been applied, so that no write has to wait for both the command and the step.
 
 
 GATHER_ENTRIES = 256
 GATHER_ROWS = 2_000
 GATHER_ROWS_AGAIN = 16_000
 GATHER_BYTES = 16 * 1024 * 1024
-"""A step is due when `GATHER_ENTRIES` batches of entries, `GATHER_ROWS` changed rows or `GATHER_BYTES` bytes have
-gathered. Large values are counted separately, because a step does not write them again.
+"""A step is due when the buffer reaches `GATHER_ENTRIES` batches of entries, `GATHER_ROWS` changed rows or
+`GATHER_BYTES` bytes. Large values are counted separately, because a step does not write them again.
 
-In a small table, the same rows change again and again, and a step writes each of them only once. So up to
-`GATHER_ROWS_AGAIN` changed rows may gather if the table has at most `GATHER_ROWS` rows, and the changes have added at
-most `GATHER_ROWS` new ones."""
+In a small table, the same rows change again and again, and a step writes each of them only once. So the row limit rises
+to `GATHER_ROWS_AGAIN` if the table has at most `GATHER_ROWS` rows and the buffered changes have added at most
+`GATHER_ROWS` rows."""
 
 STEP_PAGES = 64
 """A small step changes about this many pages of the table. In a large dict, the keys that change are mostly on
@@ -55,11 +55,10 @@ STEP_BYTES = 256 * 1024
 """The approximate size of a small step, in bytes."""
 
 WHOLE_BYTES = 4 * 1024 * 1024
-"""If the table has at most this many bytes and at most `GATHER_ROWS` rows, a single step writes all changes that have
-gathered."""
+"""One step writes all buffered changes if the table has at most this many bytes and at most `GATHER_ROWS` rows."""
 
 REST_ENTRIES = 16
-"""How many batches of entries a step waits for after many keys were removed (rule 4)."""
+"""After a mass deletion, the next step is deferred by this many batches of entries (rule 4)."""
 
 RANGE_ROWS = 100
 """If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
@@ -81,7 +80,7 @@ class StateTable:
         self._rest = 0  # how many more batches of entries the next step waits for
         self._taken = 0  # how many elements of `_gathered` the current transaction includes
         self.due = False
-        """Whether enough changes have gathered for a step (rule 2)."""
+        """Whether enough changes are buffered for a step (rule 2)."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
@@ -98,7 +97,7 @@ class StateTable:
             changes.bytes -= self._large.bytes_saved(changes)
         rows, size = len(changes.rows) + len(changes.deleted), changes.bytes
         self._gathered.append((term, changes))
-        # Whether the gathered changes have added only a few rows.
+        # Whether the buffered changes have added only a few rows.
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
         self._enough = GATHER_ROWS_AGAIN if rewritten and changes.keys <= GATHER_ROWS else GATHER_ROWS
         if self._rest:
@@ -138,8 +137,8 @@ class StateTable:
         self._look()
 
     def write_small_step(self) -> schema.Applied:
-        """As part of the caller's transaction, write some of the oldest changes, and at least as many as have gathered
-        beyond the limits. Returns the tables' new `Applied`."""
+        """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer
+        back within its limits. Returns the tables' new `Applied`."""
         return self._move(self._rows - self._enough, self.bytes_behind - GATHER_BYTES, digested=False)
 
     def write_large_step(self) -> schema.Applied:
@@ -151,7 +150,7 @@ class StateTable:
         changes if there are fewer.
 
         If `digested` is True, this also computes the digest of the state, which takes a moment. The digest is empty if
-        later entries than those written here have already been applied.
+        the state machine is already ahead of the entries written here.
         """
         keys = self._gathered[-1][1].keys
         # Estimate the table's size from the average size of the changed rows.
@@ -189,7 +188,7 @@ class StateTable:
         for position in last.keys() & removed:
             del last[position]
         puts: list[StateRow] = [
-            # The module `sqlite3` binds a `bytearray` at once, but first looks for an adapter for `bytes`.
+            # `bytearray` is faster: `sqlite3` binds it directly, whereas `bytes` triggers an adapter lookup.
             (at, bytearray(row.key), bytearray(value), row.revision, state_crc(at, row.key, value, row.revision))
             for at, row in last.items()
             if (value := row.value) is not None

@@ -7,7 +7,7 @@ Rules:
 2. The state table lags behind the log. Each transaction that writes changes to the table also stores the index of the
    last log entry that the table then includes. The log keeps an entry at least until the table includes it.
 3. If a write fails or a row is damaged, the store raises `StorageError` and writes nothing more. A failed write is
-   never repeated, because after a failed sync, the operating system may treat pages as written although they are not.
+   never retried, because after a failed sync, the operating system may treat pages as written although they are not.
 4. If any other exception, such as `KeyboardInterrupt`, interrupts a write, this also counts as a failed write, because
    SQLite may or may not have rolled back the transaction.
 5. Values must not fill the disk completely (see `directory.RESERVE`). So call `has_room` before proposing a write.
@@ -36,8 +36,8 @@ from replidict.version import LEVEL
 logger = Logger(__name__)
 
 CHECKPOINT_PAGES = 128
-"""A checkpoint is made early when this many pages of a large state table have changed. They are scattered over the
-file, so a checkpoint of a whole write-ahead log of them would hold up writes for a long time."""
+"""Checkpoint early once this many pages of a large state table have changed. These pages are scattered across the file,
+so waiting for a full write-ahead log would make the checkpoint block writes for a long time."""
 
 
 class Store:
@@ -211,10 +211,10 @@ class Store:
             raise
 
     def update_table(self) -> None:
-        """If enough changes have gathered, write some of them to the state table, and delete log entries that are no
+        """If enough changes are buffered, write some of them to the state table, and delete log entries that are no
         longer needed. Call this when everything that depends on the last `commit` has been sent. Raises `StorageError`.
         """
-        # The table must not include the entry of a configuration that `commit` has yet to write (see `flush`).
+        # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
             self._unmeasured -= directory.COMMIT_BYTES
             with self.errors("write"):
@@ -292,8 +292,8 @@ class Store:
         return self.room
 
     def tidy(self, retain_bytes: int | None = None) -> None:
-        """Bring the state table up to date, and delete log entries that followers rarely need. This makes room on the
-        disk. Raises `StorageError`."""
+        """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
+        Raises `StorageError`."""
         self.flush()
         with self.errors("write"), self._transaction():
             while self._compact(retain_bytes):
@@ -328,9 +328,9 @@ class Store:
     def _compact(self, retain_bytes: int | None = None) -> bool:
         """Delete old log entries (Raft, section 7) in the caller's transaction. Returns whether any were deleted.
 
-        Entries that the state table does not include yet are never deleted, and neither are those after the lowest
-        index in `wanted_after`. About `log_retain` entries are kept, or fewer if these take more than `retain_bytes`
-        bytes (None means `LOG_RETAIN_BYTES`).
+        An entry is never deleted before the state table includes it, or while `wanted_after` still requires it. About
+        `log_retain` entries are kept, or fewer if these take more than `retain_bytes` bytes (None means
+        `LOG_RETAIN_BYTES`).
         """
         most_bytes = log.LOG_RETAIN_BYTES if retain_bytes is None else retain_bytes
         excess = self.log.excess(self.log_retain, most_bytes, log.COMPACT_STEP)
@@ -367,7 +367,7 @@ class Store:
 
     @contextmanager
     def errors(self, verb: str) -> Iterator[None]:
-        """An exception in this block fails the store for good: nothing is written afterwards."""
+        """Mark the store as permanently failed if this block raises: nothing is written afterwards."""
         if self._failed is not None:
             raise self._failed
         try:
@@ -377,13 +377,13 @@ class Store:
             raise
 
     def _fail(self, verb: str, error: BaseException) -> None:
-        """Make the store fail for good because of `error`, and raise a `StorageError` that describes the failure.
+        """Mark the store as permanently failed, and raise a `StorageError` that describes `error`.
 
-        If `error` is not an `Exception`, but for example a `KeyboardInterrupt`, this method returns instead, and the
-        caller must raise `error` again.
+        If `error` is not an `Exception` (for example, `KeyboardInterrupt`), this method returns instead, and the caller
+        must re-raise `error`.
         """
         if self._failed is None:
-            self._failed = self._interrupted  # set this first: creating the right error may fail for lack of memory
+            self._failed = self._interrupted  # set this first: building the real error may run out of memory
             self._failed = self._failure(verb, error)
         if isinstance(error, Exception):
             raise self._failed from error
@@ -400,8 +400,8 @@ class Store:
         )
 
     def broken(self, what: str) -> StorageError:
-        """Make the store fail for good because its contents are damaged, and return the error. `what` describes the
-        damage."""
+        """Mark the store as permanently failed because its contents are damaged, and return the error. `what` describes
+        the damage."""
         self._failed = StorageError(
             f"{self.name}: {what}. The file is damaged, and this node will not use it: {directory.CURE}"
         )
@@ -454,8 +454,8 @@ class Store:
         return applied
 
     def fail(self, failure: StorageError) -> None:
-        """Make the store fail for good, because the node has stopped in the middle of a step. The pending changes may
-        be incomplete, so they must not be written."""
+        """Mark the store as permanently failed after the node has stopped in the middle of a step. The pending changes
+        may be incomplete, so they must not be written."""
         if self._failed is None:
             self._failed = failure
 
