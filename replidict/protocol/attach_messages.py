@@ -4,10 +4,9 @@ Rules:
 
 1. Both sides run as the same user and trust each other. Even so, each side closes the connection if it receives an
    invalid message.
-2. The two processes may run different releases. They find out whether these are compatible by exchanging `Attach` and
-   its answer, `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may
-   only be added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is
-   increased.
+2. The two processes may run different releases. They check compatibility by exchanging `Attach` and its answer,
+   `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may only be
+   added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is increased.
 """
 
 from __future__ import annotations
@@ -67,9 +66,9 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     leases: list[int] = []
     """The leases that the process holds."""
     in_use: bool | None = None
-    """Whether the program uses the dict. If not, the process gets an answer but no log entries, and sends `Attach`
-    again when the program begins to use the dict. None means that the process runs release 0.2.0: its dict is always in
-    use, and it can't read `Logged`."""
+    """Whether the program uses the dict. If False, the process gets an answer but no log entries, and sends `Attach`
+    again on first use. None means that the process runs release 0.2.0: its dict is always in use, and it can't read
+    `Logged`."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -87,7 +86,7 @@ class AskIndex(_AttachMessage, frozen=True, tag=3):
 
 
 class ChangeMembers(_AttachMessage, frozen=True, tag=4):
-    """A request to change the members or transfer leadership, within this many `seconds`. Answer: `Said`."""
+    """A request to change the members or transfer leadership. `seconds` is the timeout. Answer: `Said`."""
 
     number: int
     change: AddMember | RemoveMember | TransferTo
@@ -113,9 +112,9 @@ class Report(_AttachMessage, frozen=True, tag=7):
     watchers: int
     """The number of open watches."""
     times: dict[int, int]
-    """The number of its writes by duration (see `Statistics.times`)."""
+    """A histogram of the process's write durations (see `Statistics.times`)."""
     applied: int
-    """The index of the last log entry that its copy includes."""
+    """The index of the last log entry that the process's copy includes."""
 
 
 class Leave(_AttachMessage, frozen=True, tag=8):
@@ -134,7 +133,7 @@ FromAttached = Attach | Forward | AskIndex | ChangeMembers | GetMembers | MakeBa
 
 
 class Attached(_AttachMessage, frozen=True, tag=1):
-    """The process is attached to the node that these fields identify."""
+    """Confirms that the process is attached, and identifies the node."""
 
     cluster_id: str
     node_id: str
@@ -146,8 +145,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
-    """The process can't attach; `why` is the reason. `try_again` is set if that may soon change. An attached process
-    gets this message if the node has failed."""
+    """The process can't attach; `why` is the reason. `try_again` is set if a retry may soon succeed. Also sent to an
+    attached process if the node has failed."""
 
     why: str
     try_again: bool = False
@@ -196,7 +195,7 @@ class Standing(_AttachMessage, frozen=True, tag=6):
     too_high: str
     """The error text for writes that need a higher feature level than the cluster has."""
     final: bool
-    """Whether writes that need a higher feature level fail immediately. Otherwise they fail when they time out."""
+    """Whether writes that need a higher feature level fail immediately instead of waiting for their timeout."""
     disk_full: bool = False
     """Whether the cluster has no room for more values."""
     expired: int = 0
@@ -205,7 +204,7 @@ class Standing(_AttachMessage, frozen=True, tag=6):
 
 
 class Said(_AttachMessage, frozen=True, tag=7):
-    """The answer to a request: its result, or the name of an error and its text."""
+    """The answer to a request: either the result, or an error's name and message."""
 
     number: int
     index: int | None = None
@@ -238,14 +237,14 @@ def said_error(number: int, error: ReplidictError | ValueError | OSError) -> Sai
 
 
 def raise_error(said: Said) -> None:
-    """Raise the error that an answer reports, if any: a `ReplidictError` if its name is unknown here."""
+    """Raise the error that an answer reports, if any. Unknown error names become `ReplidictError`."""
     if said.error:
         raise _OTHERS.get(said.error, getattr(errors, said.error, ReplidictError))(said.text)
 
 
 class AttachOnlyError(ReplidictError):
-    """The directory belongs to a member of a cluster, and the program has not given its `address`. So the program can
-    only attach to the node, and only while another program runs it."""
+    """The directory belongs to a member of a cluster, and the program has not given its `address`. So the program can't
+    run the node itself. It can only attach while another program runs the node."""
 
 
 _OTHERS: dict[str, type[Exception]] = {each.__name__: each for each in (ValueError, FileExistsError, AttachOnlyError)}

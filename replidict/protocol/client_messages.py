@@ -1,13 +1,13 @@
-"""The messages between a node and its clients: programs that are not members, such as the command `replidict`.
+"""The messages between a node and its clients: programs that are not members, such as the `replidict` command.
 
 Rules:
 
 1. Requests and answers have their own decoders, so a client can't send Raft messages.
 2. Every request has an id, which its answers repeat, and a timeout. It gets any number of `PartialAnswer` messages, and
-   then one final answer. `FailedAnswer` reports an error. If its id is 0, it says why the node disconnects the client.
-3. Fields are only added at the end, with a default, and tags are never reused. A node disconnects a client whose
-   request it doesn't know. So each request that was added later says in `since` which feature level it needs, and
-   clients don't send it to nodes with a lower level.
+   then one final answer. `FailedAnswer` reports an error. With id 0, it says why the node is disconnecting the client.
+3. Fields are only added at the end, with a default, and tags are never reused. A node disconnects a client that sends
+   an unknown request type. So each newer type declares its minimum feature level in `since`, and clients don't send it
+   to nodes with a lower level.
 
 Keys and values are encoded with the built-in codec, whatever codec the node uses.
 """
@@ -33,7 +33,7 @@ class _Request(msgspec.Struct, frozen=True, array_like=True):
     """The common fields of all requests. `timeout` is in seconds."""
 
     since: ClassVar[int] = 2
-    """The feature level of the first release that knows the request."""
+    """The feature level of the first release that supports the request."""
 
     id: Number
     timeout: _Seconds
@@ -81,7 +81,7 @@ class DeleteRequest(WriteRequest, frozen=True, tag=5):
 class ListKeysRequest(_Request, frozen=True, tag=6):
     """List the keys that begin with `prefix`, starting after the key `after`.
 
-    Strings are sorted by code point. If `prefix` is empty, all other keys follow, sorted by their bytes. Answers:
+    Strings are sorted by code point. If `prefix` is empty, the non-string keys follow, sorted by their bytes. Answers:
     `KeysAnswer`, `DoneAnswer`.
     """
 
@@ -135,7 +135,7 @@ class BackupRequest(_Request, frozen=True, tag=13):
 
 class SupersedeRequest(WriteRequest, frozen=True, tag=14):
     """Sent by the founder of a recovered cluster, to tell a member of the old cluster about the recovery (see
-    `raft.elections`). Answer: `DoneAnswer` if the member believes the founder and has no leader."""
+    `raft.elections`). Answer: `DoneAnswer` if the member trusts the founder and has no leader."""
 
     cluster_id: _Text
     """The id of the old cluster."""
@@ -238,8 +238,8 @@ class GetLimitsRequest(_Request, frozen=True, tag=27):
 
 
 class CheckEntriesRequest(_Request, frozen=True, tag=28):
-    """Fail if one of these keys has another value, because it may be a job or an entry of a stream. `entries` is as in
-    `SetManyRequest`. Answer: `DoneAnswer`."""
+    """Fail if any of these keys already exists with a different value: that value may be a job or a stream entry.
+    `entries` is as in `SetManyRequest`. Answer: `DoneAnswer`."""
 
     since = 3
     entries: bytes
@@ -281,7 +281,7 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DoneAnswer(_Answer, frozen=True, tag=1):
-    """The request is done, without a result."""
+    """The request succeeded and has no result."""
 
 
 class FailedAnswer(_Answer, frozen=True, tag=2):
@@ -314,7 +314,7 @@ class ConditionAnswer(_Answer, frozen=True, tag=5):
 
 
 class KeysAnswer(_Answer, frozen=True, tag=6):
-    """Some of the keys. More may follow, and then a `DoneAnswer`."""
+    """A page of keys. A `DoneAnswer` follows the last page."""
 
     keys: list[bytes]
 
@@ -343,7 +343,7 @@ class JoinedAnswer(_Answer, frozen=True, tag=9):
 
 
 class PieceAnswer(_Answer, frozen=True, tag=10):
-    """A piece of a backup file of `total_bytes` bytes."""
+    """A piece of a backup file. `total_bytes` is the size of the whole file."""
 
     total_bytes: Number
     data: bytes
@@ -390,7 +390,7 @@ class EncodedEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EntriesAnswer(_Answer, frozen=True, tag=21):
-    """Some of the entries. `done` says how much of the work is complete, from 0 to 1."""
+    """A page of entries. `done` is the progress so far, from 0 to 1."""
 
     entries: list[EncodedEntry]
     done: float = 0.0

@@ -8,7 +8,7 @@ import msgspec
 
 # -- log entry --------------------------------------------------------------------------------------------------------
 #
-# A log entry, and the type of its numbers.
+# A log entry, and the integer type used for its index and term.
 
 
 NUMBER_MAX = 2**62 - 1
@@ -69,13 +69,13 @@ class RequestVote(_Message, frozen=True, tag=1):
     pre: bool = False
     """Whether this is a pre-vote, for which the candidate does not increase its term (thesis 9.6)."""
     transfer: bool = False
-    """Whether the leader asked for this election. If so, voters answer even if they have just heard from the leader
-    (thesis 4.2.3)."""
+    """Whether the leader asked for this election. If so, voters may grant their vote even if they have just heard from
+    the leader (thesis 4.2.3)."""
 
 
 class VoteReply(_Message, frozen=True, tag=2):
-    """Answer to `RequestVote`. `asked` is the term in which the candidate wants to lead: its current term or, for a
-    pre-vote, the next one."""
+    """Answer to `RequestVote`. `asked` is the term of the election: the candidate's current term, or the next term for
+    a pre-vote."""
 
     granted: bool
     pre: bool
@@ -85,7 +85,7 @@ class VoteReply(_Message, frozen=True, tag=2):
 class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     """The AppendEntries message of the Raft paper (figure 2). Without entries, it is a heartbeat.
 
-    The receiver uses `echo` and `age` to calculate the maximum age of its copy.
+    The receiver uses `echo` and `age` to work out how stale its copy of the dict can be.
     """
 
     prev_index: Number
@@ -102,14 +102,13 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     digest: DigestAt | None = None
     """The leader's digest. The receiver reports its own digest at the same index."""
     agreed: DigestAt | None = None
-    """The digest that a majority of the nodes has, if the receiver has reported a different one (see
-    `raft.digest_comparison`)."""
+    """The majority's digest. Set only if the receiver has reported a different one (see `raft.digest_comparison`)."""
     disk_full: bool = False
     """Whether the cluster has no room for more values (see `RaftState.has_room`)."""
 
     def __post_init__(self) -> None:
-        """Refuse entries that can't come from a leader's log, because their indexes are not consecutive, or because a
-        term is lower than the one before it or higher than the leader's."""
+        """Refuse entries that can't come from a leader's log. Indexes must be consecutive, and terms must neither
+        decrease nor exceed the leader's term."""
         index, term = self.prev_index, self.prev_term
         for entry in self.entries:
             index += 1
@@ -227,8 +226,7 @@ class MembersAre(_Message, frozen=True, tag=15):
     node_ids: NodeIds
     readers: Names
     election_timeout: Seconds = 0.0
-    """For how many seconds after a message from the leader the sender votes for nobody else. Release 0.2.0 does not say
-    it."""
+    """How long the sender refuses to vote after hearing from the leader, in seconds. Not sent by release 0.2.0."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""

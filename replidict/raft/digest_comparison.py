@@ -4,7 +4,7 @@ Rules:
 
 1. About once a second, the leader computes the digest of its state, and asks the followers for theirs at the same
    index. A follower computes its digest right after it has applied the entry at that index, and sends it with an
-   `AppendReply`. Right after many keys have changed, the leader waits longer (`DELAY`).
+   `AppendReply`. If many keys have just changed, the leader postpones the comparison (`DELAY`).
 2. The digest that a majority of the voters report counts as correct. A node with a different digest stops, even if it
    is the leader.
 3. Before such a node stops, it leaves a note in its directory. From then on, the node refuses to start from this
@@ -24,11 +24,11 @@ from replidict.raft.state import Peer, RaftState
 from replidict.storage.directory import leave_note
 
 INTERVAL = 1.0
-"""How long the leader waits between comparisons, in seconds. If a follower does not answer, the leader asks it again
-after the same time."""
+"""How long the leader waits between comparisons, in seconds. If a follower does not answer, the leader asks again at
+the same interval."""
 
 DELAY = 5.0
-"""How long the leader may put off a comparison while the digest would delay writes, in seconds."""
+"""How long the leader may postpone a comparison if computing the digest would delay writes, in seconds."""
 
 REMEMBERED = 64
 """How many comparisons a node remembers. Answers to older ones are ignored."""
@@ -50,11 +50,11 @@ class DigestComparison:
     """Compares this node's digests with those of the other members."""
 
     def __init__(self, state: RaftState, digest: Callable[[], bytes], is_slow: Callable[[], bool]) -> None:
-        """`digest` returns the digest of the state at `state.last_applied`, and `is_slow` whether that would delay
-        writes now."""
+        """`digest` returns the digest of the state at `state.last_applied`. `is_slow` returns whether computing it now
+        would delay writes."""
         self._state, self._digest, self._is_slow = state, digest, is_slow
         self.wanted: int | None = None
-        """The index for which this node has yet to compute a digest for the leader, or None."""
+        """The index of the leader's pending request for a digest, or None."""
         self.differing: frozenset[str] = frozenset()
         """On a leader, the members whose digest differs from the leader's. On a follower, the leader if its digest
         differs from this node's."""
@@ -67,8 +67,8 @@ class DigestComparison:
         self.latest: DigestAt | None = None
         """The leader's own digest in the most recent comparison."""
         self._next = float("-inf")  # when the next comparison is due
-        self._quick_at = float("-inf")  # the last time at which the digest would not have delayed writes
-        self._asked: dict[Peer, tuple[int, float]] = {}  # for which index each peer was last asked, and when
+        self._quick_at = float("-inf")  # when the digest was last cheap to compute
+        self._asked: dict[Peer, tuple[int, float]] = {}  # (index, time) of the last request to each peer
 
     def reset(self) -> None:
         """Forget the other members' digests, because this node has become leader or has stepped down."""
@@ -94,8 +94,8 @@ class DigestComparison:
             self._next = now + INTERVAL
             self.latest = mine = DigestAt(state.last_applied, self._digest())
             for peer in state.peers.values():
-                # Make a message to this peer due at once, so that this step asks for the peer's digest. Once the peer
-                # has applied later entries, it can't compute the digest at this index any more.
+                # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later
+                # entries, it can't compute the digest at this index any more.
                 peer.sent_at = float("-inf")
             self._record(mine.index, state.address, mine.digest)
         if self.differing:
@@ -147,7 +147,7 @@ class DigestComparison:
     # -- both ---------------------------------------------------------------------------------------------------------
 
     def _record(self, index: int, address: str, digest: bytes) -> None:
-        """Add a member's digest. Raises `StorageError` if a majority has a different one at `index` than this node."""
+        """Add a member's digest. Raises `StorageError` if the majority's digest differs from this node's."""
         comparison = self._comparisons.setdefault(index, _Comparison(self._state.clock()))
         comparison.digests[address] = digest
         if len(self._comparisons) > REMEMBERED:

@@ -1,4 +1,4 @@
-"""Leader election, early detection of a crashed leader, and nodes whose cluster was recovered elsewhere."""
+"""Elects leaders, detects a crashed leader early, and stops nodes whose cluster was recovered elsewhere."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from replidict.storage.directory import supersede
 # 4. Before a node increments its term, it asks the others whether they would vote for it (pre-vote, 9.6). So a node
 #    that was paused or partitioned does not disrupt a healthy leader when it comes back.
 # 5. A node that has heard from a leader within the last election timeout refuses to vote, unless that leader asked for
-#    the election (4.2.3). A node also refuses for one election timeout after it has started, because a leader's lease
-#    may rely on what the node acknowledged before the restart (6.4.1). A node that has detected the leader's crash (see
+#    the election (4.2.3). It also refuses to vote for one election timeout after startup, because a leader's lease may
+#    rely on what the node acknowledged before the restart (6.4.1). A node that has detected the leader's crash (see
 #    `LeaderDeath`) votes immediately, and stands for election itself after a short random time.
 # 6. A leader that has not heard from a majority for an election timeout steps down (6.2).
 # 7. A node that was told that its cluster was recovered elsewhere may have to abstain from elections (see
@@ -41,7 +41,7 @@ logger = Logger(__name__)
 
 
 class Elections:
-    """Decides who leads. Only this class changes role, term and vote."""
+    """Runs leader elections. Only this class changes the role, term and vote."""
 
     def __init__(
         self, state: RaftState, outbox: Outbox, log: ReplicatedLog, on_role_change: Callable[[], None]
@@ -50,7 +50,7 @@ class Elections:
         self._state, self._outbox, self._log = state, outbox, log
         self._on_role_change = on_role_change
         self._votes: set[str] = set()
-        self._asked = (False, 0)  # what `_votes` are for: whether it is a pre-vote, and the term to lead
+        self._asked = (False, 0)  # the election that `_votes` belong to: (is a pre-vote, proposed term)
         self._heard_leader_at = state.clock() if self._has_others() else float("-inf")
         self._led_at: float | None = None
         self._abstain_until = float("-inf")
@@ -91,7 +91,7 @@ class Elections:
     def follow(self, peer: Peer, term: int) -> None:
         """Follow `peer`, the leader of `term`. `term` must not be lower than the current term (figure 2, candidates).
 
-        Raises `StorageError` if this node leads the same term, which Raft rules out.
+        Raises `StorageError` if this node is also the leader of `term`, which Raft rules out.
         """
         state = self._state
         if state.role is LEADER and term == state.term:
@@ -220,18 +220,18 @@ class Elections:
         self._outbox.send_after_commit(peer, VoteReply(state.term, granted, message.pre, asked))
 
     def leader_is_alive(self) -> bool:
-        """Whether this node leads, or has heard from the leader within the last election timeout."""
+        """Whether this node is the leader, or has heard from one within the last election timeout."""
         state = self._state
         return state.is_leader or state.clock() - self._heard_leader_at < state.options.election_timeout
 
     @property
     def led_at(self) -> float | None:
-        """When this node last led or heard from a leader, or None if it has done neither since it started."""
+        """When this node last was the leader or heard from one. None if neither has happened since startup."""
         return self._state.clock() if self._state.is_leader else self._led_at
 
     def abstain(self, until: float) -> None:
-        """Don't vote or stand for election before the time `until` (rule 7). A node that has had a leader since it
-        started ignores this."""
+        """Don't vote or stand for election before the time `until` (rule 7). Has no effect if this node has had a
+        leader since startup."""
         self._abstain_until = until
 
     @property
@@ -266,7 +266,7 @@ class Elections:
 # 2. A node acts only on a crash that it detected itself. Nodes don't report crashes to each other, so a voter that
 #    detected nothing still waits for the election timeout (`Elections`, rule 5).
 # 3. A leader that may serve reads under a lease (thesis 6.4.1) is never considered dead, because its lease relies on
-#    the voters to ignore candidates for an election timeout. Each node says in its `Hello` whether it may hold a lease.
+#    the voters ignoring candidates for an election timeout. Each node says in its `Hello` whether it may hold a lease.
 # 4. Only a crash of the current term's leader matters. If that leader connects again, it is alive.
 
 
@@ -302,14 +302,14 @@ class LeaderDeath:
 # 1. If a node has a leader, its cluster is alive and the recovery was a mistake. The node continues, and both sides log
 #    an error.
 # 2. If a node has had no leader for `PATIENCE` election timeouts, and was repeatedly notified of the recovery during
-#    that time, it stops for good, like a removed node. It first leaves a note in its directory, so that it is not
+#    that time, it stops permanently, like a removed node. It first leaves a note in its directory, so that it is not
 #    started again.
 # 3. Until then, a node that has had no leader since it started neither stands for election nor votes. Otherwise, if a
 #    majority of the old cluster restarted together, it would elect a leader. A node that has had a leader does vote,
 #    because its cluster may simply be between leaders.
 # 4. A notice of the recovery is valid for `WORD_COUNTS` seconds, so the founder of the new cluster repeats it.
-# 5. A node believes the founder if the founder's old address and node id match a member that the node knows, or if the
-#    founder knew a later configuration of the old cluster than the node does.
+# 5. A node trusts the founder if the founder's old address and node id match a member that the node knows, or if the
+#    founder knew a newer configuration of the old cluster than the node's own.
 
 
 PATIENCE = 10
@@ -329,8 +329,8 @@ class Superseded:
     def hear(self, said: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.
 
-        Raises `ReplidictError` if this node has a leader or does not believe the founder, `RemovedError` if this node
-        must stop, and `StorageError` if it must stop and can't write the note.
+        Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises
+        `RemovedError`, or `StorageError` if the note can't be written.
         """
         state = self._state
         now, led_at, timeout = state.clock(), self._elections.led_at, state.options.election_timeout
@@ -359,7 +359,7 @@ class Superseded:
             self._elections.step_down(state.term)  # ignore votes that are still in flight
 
     def _see_to_the_founder(self, said: SupersedeRequest) -> None:
-        """Raise `ReplidictError` if this node does not believe the founder (rule 5)."""
+        """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
         state = self._state
         address = state.members.named(said.address)
         known = state.members.node_ids.get(address) or state.store.pins.get(address)

@@ -6,9 +6,9 @@ uses private names of PySyncObj; docs/design.md says why.
 Rules:
 
 1. A full step (`step`) handles timers, sends entries, commits to disk, sends the replies that depend on that commit,
-   and applies entries. A leader also applies entries before it commits to disk: those that a majority has already
-   acknowledged. No message that depends on this node's state is sent before that state is on disk. The short step
-   (`replicate`) does the same without the timers.
+   and applies entries. A leader applies entries that a majority has already acknowledged even before it commits to
+   disk. No message that depends on this node's state is sent before that state is on disk. The short step (`replicate`)
+   does the same without the timers.
 2. A message with a higher term first makes this node a follower in that term (figure 2, rules for all servers). Each
    message handler does this itself, because there is an exception: sometimes a node has to ignore a `RequestVote` and
    its term (thesis 4.2.3).
@@ -178,7 +178,7 @@ class Engine(SyncObj):
         if self.outbox.held:
             self.outbox.send_held()
         # No follower can have acknowledged the entries that were just written to disk, because this step was the first
-        # to send them. So look for more entries to commit only if something else has happened since the last step
+        # to send them. So the commit index can only advance if something else has happened since the last step
         # (`advanced`), or if this node is the only voter.
         if leads and (advanced or state.configurations.current.voters == {state.address}):
             replication.advance_commit_index()
@@ -187,7 +187,7 @@ class Engine(SyncObj):
         if leads:
             replication.send_commit_index()
         elif state.last_applied < state.commit_index:
-            # The leader applies twice in a step. A follower that did so only once might never catch up.
+            # The leader calls `apply` twice per step, so a follower must do the same, or it might never catch up.
             self.apply()
         if state.last_applied < state.commit_index:
             self.needs_replication = True
@@ -264,7 +264,7 @@ class Engine(SyncObj):
             and not (peer.probing or peer.snapshot_sending or self.read_index.new or self.read_index.unconfirmed)
             and self.transfer.target is None
             and not state.configurations.current.promotable
-        ):  # the message only acknowledges entries, so a short step is enough, if one is needed at all
+        ):  # the message only acknowledges entries, so at most a short step is needed
             news = message.match_index > state.commit_index or peer.next_index <= state.log.last_index
             self.needs_replication = self.needs_replication or news or message.attentive
         else:
@@ -277,7 +277,7 @@ class Engine(SyncObj):
         if peer is not None:
             self.needs_full_step = peer.connected = True
             peer.connections += 1
-            peer.election_timeout = 0.0  # the peer may have restarted with other `Options`, and is about to report it
+            peer.election_timeout = 0.0  # the peer will resend it; a restart may have changed its `Options`
             peer.reconnected()
             self.snapshots.reconnected(peer)
             self.outbox.send(peer, self.members_are())
@@ -318,8 +318,8 @@ class Engine(SyncObj):
     def hear_from_non_member(self, message: msg.MembersAre) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
 
-        The list is ignored while this node has a leader. If there is no leader, the list is used, because all the
-        members that this node knows may have been replaced while it was offline (4.1).
+        The list is ignored while this node has a leader. Otherwise it is used, because all the members that this node
+        knows may have been replaced while it was offline (4.1).
         """
         if not self.elections.leader_is_alive():
             self.needs_full_step = True
@@ -362,8 +362,9 @@ class Engine(SyncObj):
 
         If this node is the only founder of its cluster, it has founded a second cluster on an empty disk, so it stops.
         If it is one of several founders and its log is empty, it neither stands for election nor votes: together with
-        another founder that lost its disk, it could form a majority. Otherwise it continues, because the peer may be
-        out of date: perhaps it was offline while this node properly replaced an earlier one at the same address.
+        another founder that lost its disk, it could form a majority. In all other cases it keeps running, because the
+        peer's information may be stale: the peer may have been offline when this node legitimately replaced another at
+        the same address.
 
         Raises `StorageError` if this node must stop.
         """

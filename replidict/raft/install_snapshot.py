@@ -4,15 +4,15 @@ Rules:
 
 1. The leader creates a SQLite file in the background and checks it. It sends the file in pieces, a few at a time, so
    that sending does not hold up heartbeats, writes or other followers.
-2. The leader keeps the log entries after the snapshot until the follower has caught up. There is a limit (see
-   `CATCH_UP`), because a follower that is slower than the writers, or has no room for the snapshot, never catches up.
-   A leader whose own disk is full doesn't keep them either.
+2. The leader keeps the log entries after the snapshot until the follower has caught up. Their size is capped (see
+   `CATCH_UP`), because a follower never catches up if it is slower than the writers or has no room for the snapshot.
+   The leader also stops keeping them if its own disk is full.
 3. The follower checks the whole file in the background, installs it in one transaction, and only then reports it as
    installed. It discards a damaged snapshot and requests it again. It does not install a snapshot whose entries it
    already has.
 4. A follower whose log contains the snapshot's last entry keeps its log (figure 13, rule 6). It must not lose the later
-   entries: they may be committed because this follower acknowledged them.
-5. If the leader can't write or read a snapshot but its own database is intact, it continues and tries again later. So
+   entries: the leader may have committed them based on this follower's acknowledgement.
+5. If the leader can't write or read a snapshot but its own database is intact, it keeps running and retries later. So
    does a follower that can't write the snapshot it receives.
 """
 
@@ -41,14 +41,13 @@ logger = Logger(__name__)
 PIECE_BYTES = 256 * 1024
 WINDOW_PIECES = 4
 RETRY_PAUSE = 5.0
-"""How long to wait after an I/O error, in seconds, before the leader creates another snapshot or a follower requests
-one again."""
+"""The retry delay after an I/O error, in seconds. It applies both to creating a snapshot and to requesting one."""
 OUTGOING, INCOMING = "outgoing.snapshot", "incoming.snapshot"
 SNAPSHOT = "who gets a snapshot"
 GIVE_UP_AFTER = 20
-"""How long a disconnected peer can delay the compaction of the log, in election timeouts. If the snapshot took longer
-than this to create and send, that time is the limit instead: the follower may be disconnected only because it is busy
-installing the snapshot."""
+"""How long a disconnected peer can delay the compaction of the log, in election timeouts. If creating and sending the
+snapshot took longer, that duration is the limit instead, because the follower may just be busy installing the
+snapshot."""
 
 CATCH_UP = 4
 """While the leader keeps the log for a follower, the log may exceed its usual size by at most this many times the size
@@ -82,7 +81,7 @@ class InstallSnapshot:
         self._file: BinaryIO | None = None
         self._retry_at = float("-inf")  # when to try again after a failure
         self._incoming: _Incoming | None = None
-        # During the pause after an I/O error (rule 5), this contains the leader and the latest piece received from it.
+        # The leader and the latest piece that it sent. Set only while waiting to retry after an I/O error (rule 5).
         self._postponed: tuple[Peer, SnapshotPiece] | None = None
         self.installed = 0
         tidy(self._directory)
@@ -151,7 +150,7 @@ class InstallSnapshot:
             self._failed(error)
 
     def _failed(self, error: Exception) -> None:
-        """Log that a snapshot can't be created or read, and try again after a pause (rule 5)."""
+        """Log that a snapshot can't be created or read, and schedule a retry (rule 5)."""
         state = self._state
         self._drop_current()
         for peer in state.peers.values():
@@ -223,8 +222,8 @@ class InstallSnapshot:
             peer.snapshot_offset += len(data)
 
     def on_snapshot_reply(self, peer: Peer, message: SnapshotReply) -> None:
-        """Leader: handle the answer from a follower that has stored a piece, lacks an earlier piece, or has installed
-        the snapshot."""
+        """Leader: handle a reply saying that the follower has stored a piece, is missing an earlier one, or has
+        installed the snapshot."""
         state = self._state
         self._elections.see_term(message.term)
         if not state.is_leader or message.term != state.term:
@@ -234,7 +233,7 @@ class InstallSnapshot:
             return
         if message.installed:
             if message.last_index > state.log.last_index:
-                return  # this leader can't have sent such a snapshot
+                return  # this leader can't have sent that snapshot
             peer.snapshot_sending = None
             peer.acknowledged(message.last_index)
             peer.probe(peer.match_index + 1)
@@ -286,7 +285,7 @@ class InstallSnapshot:
         self._answer(peer, message, offset=incoming.offset)
 
     def _postpone(self, peer: Peer, message: SnapshotPiece, error: BaseException) -> None:
-        """Discard the pieces received so far, and request the snapshot again after a pause (rule 5)."""
+        """Discard the pieces received so far, and request the snapshot again later (rule 5)."""
         state = self._state
         self.forget_incoming()
         remove(self._directory / INCOMING)

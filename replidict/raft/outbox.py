@@ -1,4 +1,4 @@
-"""Sends messages to peers, tracks requests to the leader, and changes the log."""
+"""Sends messages to peers, tracks requests to the leader, and modifies the log."""
 
 from __future__ import annotations
 
@@ -62,10 +62,10 @@ class Outbox:
         self._state, self._network = state, network
         self.held: list[tuple[Peer, Message]] = []
         """The messages passed to `send_after_commit`, which wait for the next commit to disk."""
-        # The answers that did not fit into a send queue: the peer, the number of the connection, and the message.
+        # (peer, connection number, message) of each answer that did not fit into a send queue.
         self._unsent: list[tuple[Peer, int, Message]] = []
-        # The requests that the leader has not answered yet. The keys are their ids, the last of which is `_asked`. Each
-        # value consists of the peer, the number of the connection, and the callback.
+        # Pending requests to the leader, as request id -> (peer, connection number, callback). `_asked` is the most
+        # recent id.
         self._waiting: dict[int, tuple[Peer, int, Callable[[Any], None]]] = {}
         self._asked = 0
 
@@ -81,7 +81,7 @@ class Outbox:
             self._unsent.append((peer, connection, message))
 
     def retry_answers(self) -> None:
-        """Try again to send the answers that did not fit into a send queue."""
+        """Retry the answers that did not fit into a send queue."""
         unsent, self._unsent = self._unsent, []
         for answer in unsent:
             self.answer(*answer)
@@ -125,8 +125,8 @@ class Outbox:
     # -- requests to the leader -------------------------------------------------------------------------------------
 
     def ask_leader(self, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object) -> bool:
-        """Send the leader a request of this kind, with these fields after its id. `answer` is called later with the
-        reply, or with None if the request is lost. Returns False if the request can't be sent."""
+        """Send the leader a request of type `kind`. `fields` are the fields that follow the request id. `answer` is
+        called later with the reply, or with None if the request is lost. Returns False if the request can't be sent."""
         leader = self._state.leading_peer
         self._asked += 1
         if leader is None or not self.send(leader, kind(self._state.term, self._asked, *fields)):
@@ -135,15 +135,15 @@ class Outbox:
         return True
 
     def on_reply(self, peer: Peer, message: LeaderReply) -> None:
-        """Pass the leader's reply to the caller that waits for it."""
+        """Pass the leader's reply to the waiting caller."""
         asked = self._waiting.get(message.request_id)
         if asked is not None and asked[0] is peer:
             del self._waiting[message.request_id]
             asked[2](message)
 
     def take_lost(self) -> None:
-        """Tell the callers whose requests will never be answered, because their receiver no longer leads or the
-        connection was lost."""
+        """Notify the callers of lost requests. A request is lost if its recipient is no longer the leader or the
+        connection broke."""
         if not self._waiting:
             return
         leader = self._state.leading_peer
@@ -168,7 +168,7 @@ class Outbox:
 
 
 class ReplicatedLog:
-    """Changes the log, and updates the configurations and the peers to match."""
+    """Modifies the log, and updates the configurations and the peers to match."""
 
     def __init__(self, state: RaftState, network: TransportInterface) -> None:
         self._state, self._network = state, network

@@ -5,18 +5,18 @@ Rules:
 1. The read index is the leader's commit index at the time of the read, or the index of the `Tick` entry that removes
    expired keys, if that is higher. The leader must first have committed an entry of its own term, because until then it
    may not know which entries are committed (6.4, step 1).
-2. The leader then asks the members whether they know a higher term. If a majority answers that they don't, no other
-   leader had been elected when this round of messages began (step 3). One round serves all waiting reads. To save
-   messages, the leader normally asks only the members that confirmed the previous round. It asks all members if these
-   don't answer in time, and also once per heartbeat interval.
+2. The leader then asks the members whether they have seen a higher term. If a majority has not, no other leader had
+   been elected when this round of messages began (step 3). One round serves all waiting reads. To save messages, the
+   leader normally asks only the members that confirmed the previous round. It asks all members if that subset doesn't
+   answer in time, and also once per heartbeat interval.
 3. A follower that asks for a read index in the leader's term thereby confirms the leader. In a cluster of three, the
    leader and this follower are a majority, so no round is needed.
-4. If the leader's term or role changes, waiting reads get no index. Their callers ask again until they time out.
+4. If the leader's term or role changes, pending reads get no index. Their callers retry until they time out.
 5. With a lease (6.4.1), no new round is needed while the last one is recent: voters that answered it ignore candidates
-   for an election timeout, so no other leader can have been elected. The option may differ while it is being changed,
-   so the shortest timeout of all voters that have ever been connected counts. Voters of release 0.2.0 don't report
-   theirs, so the leader has no lease as long as there are any. A voter that restarts with a shorter timeout keeps only
-   to the new one, even if the leader has not heard of it yet.
+   for an election timeout, so no other leader can have been elected. Timeouts can differ between nodes while the option
+   is being changed, so the leader uses the shortest one among the voters that have ever connected. Release 0.2.0
+   doesn't report its timeout, so there is no lease while any voter runs it. A voter that restarts with a shorter
+   timeout uses it immediately, even before the leader knows of the change.
 6. From each `AppendEntries`, a follower can work out how recent its copy is, by the follower's own clock.
 """
 
@@ -38,7 +38,7 @@ from replidict.raft.replication import Replication
 from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
 
 PATIENCE = 0.002
-"""How long the leader waits for the members that it asks first (rule 2) before it asks the others, in seconds."""
+"""How long the leader waits for the first subset of members before it asks all of them (rule 2), in seconds."""
 
 Answer = Callable[[int | None], None]
 """Called with the read index, or with None if there is no leader that can determine it now."""
@@ -55,10 +55,9 @@ class ReadIndex:
         self.due = float("inf")
         """The time, on this node's clock, at which to ask all members that have not answered the current round."""
         self.new: list[Answer] = []
-        """The callbacks of reads that wait for the next round to begin."""
+        """The callbacks of reads that are waiting for the next round to begin."""
         self.unconfirmed: list[tuple[int, int, Answer]] = []
-        """The reads that wait until a majority has answered their round. Each item consists of the number of the round,
-        the read index and the callback."""
+        """(round number, read index, callback) of each read that is waiting for a majority to answer its round."""
         self._lease_ended_in = 0  # the last term in which this node told a follower to start an election
         self.lease_until = float("-inf")
         """Until this time on this node's clock, no other leader can be elected, so reads on this leader need no
@@ -77,7 +76,7 @@ class ReadIndex:
             answer(None)
 
     def tick(self) -> None:
-        """Begin one round for all new reads. Reads whose leader is gone are answered with None."""
+        """Begin one round for all new reads. If this node has lost leadership, pending reads get None."""
         state = self._state
         if (not state.is_leader or state.term != self._term) and self.unconfirmed:
             waiting, self.unconfirmed, self.due = self.unconfirmed, [], float("inf")
@@ -188,9 +187,9 @@ class ReadIndex:
     def heard_leader(self, message: AppendEntries) -> None:
         """Follower: work out how recent this copy will be once it has applied the log up to the message's commit index.
 
-        `echo` is a timestamp from this follower's own clock, which the leader has sent back. So the leader sent this
-        message after that time. The last round that a majority has confirmed began `age` seconds before the leader sent
-        the message, so `commit_index` includes everything that was committed when that round began.
+        `echo` is a timestamp from this follower's own clock, which the leader has sent back. The message was therefore
+        sent after `echo`. The last confirmed round began `age` seconds before the message was sent, and `commit_index`
+        includes everything that was committed when that round began.
         """
         since = message.echo - message.age * (1 + CLOCK_DRIFT)
         if 0 < message.echo <= self._state.clock() and since > self._latest[1]:
@@ -211,7 +210,7 @@ class ReadIndex:
             confirmed = self._rounds.confirmed_at if state.term == self._term else float("-inf")
             self.fresh_as_of = fresh = max(confirmed, self._replication.rounds.confirmed_at)
             if fresh > self._latest[1]:
-                self._latest = (state.commit_index, fresh)  # remains true after this node has stopped leading
+                self._latest = (state.commit_index, fresh)  # remains valid after this node steps down
             if state.options.lease_reads and self._lease_ended_in != state.term:
                 voters = state.members.voters
                 peers = [peer for peer in state.peers.values() if peer.address in voters and peer.connections]

@@ -36,7 +36,7 @@ from replidict.security import is_same, split_address
 #
 # Rules:
 #
-# 1. During a transfer the leader appends no new commands. It appends them afterwards if the transfer fails.
+# 1. During a transfer, the leader holds back new commands. The commands are appended if the transfer fails.
 # 2. Once the target's log matches the leader's, the leader tells the target to start an election (`TimeoutNow`).
 # 3. After that, the leader doesn't use its lease again in this term, because the target's election need not wait for
 #    the lease to end (thesis 6.4.1).
@@ -55,7 +55,7 @@ class LeadershipTransfer:
 
     def begin(self, target: str | None = None) -> bool:
         """Start a transfer to `target`. If `target` is None, choose the connected voter with the highest match index.
-        Returns False if this node does not lead, or if no suitable voter is connected."""
+        Returns False if this node is not the leader, or if no suitable voter is connected."""
         state = self._state
         wanted = state.members.voters if target is None else state.members.voters & {target}
         able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
@@ -70,8 +70,8 @@ class LeadershipTransfer:
         self._held.append(command)
 
     def tick(self) -> None:
-        """Tell the target to start its election if its log is now complete (rule 2). End the transfer if it has taken
-        too long (rule 4), or if this node no longer leads or the target is no longer a member."""
+        """Tell the target to start its election if its log is now complete (rule 2). End the transfer if it has timed
+        out (rule 4), this node has stepped down, or the target is no longer a member."""
         state = self._state
         if self.target is None:
             return
@@ -84,7 +84,7 @@ class LeadershipTransfer:
                     self._log.append(command)
         elif peer.match_index == state.log.last_index:
             self._read_index.end_lease()  # must be done before the target can start its election
-            self._outbox.send(peer, TimeoutNow(state.term))  # once it has started, the target ignores further ones
+            self._outbox.send(peer, TimeoutNow(state.term))  # the target ignores repeats once its election begins
 
 
 # -- reconfiguration --------------------------------------------------------------------------------------------------
@@ -93,18 +93,18 @@ class LeadershipTransfer:
 #
 # Rules:
 #
-# 1. The leader appends a new configuration only after it has committed the previous one, and also an entry of its own
-#    term (4.1, with the correction of July 2015). So two configurations that are in force at the same time differ by at
-#    most one voter, and their majorities overlap.
+# 1. The leader appends a new configuration only after it has committed both the previous configuration and an entry of
+#    its own term (4.1, with the correction of July 2015). So two configurations that are in force at the same time
+#    differ by at most one voter, and their majorities overlap.
 # 2. A new node starts as a learner, which has no vote. It catches up in rounds: a round ends when the learner has all
 #    entries that were committed when the round began. After a round that took less than an election timeout, the leader
-#    makes it a voter (4.2.1). The number of missing entries would say little, because entries may be large.
+#    makes it a voter (4.2.1). The number of missing entries would be a poor measure, because entries may be large.
 # 3. A leader doesn't remove itself. It transfers leadership, and the next leader removes it (4.2.2).
 # 4. The leader refuses a removal that would leave no connected majority, unless the removal is forced. After a forced
 #    removal, nothing can be committed until enough voters are back.
-# 5. The answer to a request is `done` (committed), `later` (certainly not done; try again), `lost` (may have been
-#    done), `absent` (the member to remove does not exist) or `never` (impossible). After `lost` it is safe to try
-#    again: if the change was made, the answer is `done`, or `absent` for a removal.
+# 5. The answer to a request is `done` (committed), `later` (definitely not done; retry), `lost` (may have been done),
+#    `absent` (the member to remove does not exist) or `never` (impossible). After `lost` it is safe to retry: if the
+#    change was made, the answer is `done`, or `absent` for a removal.
 
 
 logger = Logger(__name__)
@@ -113,7 +113,7 @@ Answer = Callable[[Verdict, str], None]
 
 
 class Reconfiguration:
-    """Handles requests to add or remove a member or to transfer leadership."""
+    """Handles requests for membership changes and leadership transfers."""
 
     def __init__(
         self,
@@ -126,11 +126,9 @@ class Reconfiguration:
     ) -> None:
         self._state, self._outbox, self._log = state, outbox, log
         self._replication, self._transfer, self._digest_comparison = replication, transfer, digest_comparison
-        # The requests whose configuration is not committed yet. Each is a tuple: the index and the term of the
-        # configuration's log entry, and the callback.
+        # (log index, term, callback) of each request whose configuration is not committed yet.
         self._waiting: list[tuple[int, int, Answer]] = []
-        # The requests to transfer leadership. Each is a tuple: the leader's term, whether the request names a target,
-        # and the callback.
+        # (leader's term, whether a target was named, callback) of each pending request to transfer leadership.
         self._handing_over: list[tuple[int, bool, Answer]] = []
 
     # -- asking -------------------------------------------------------------------------------------------------------
@@ -201,7 +199,7 @@ class Reconfiguration:
                 answer(*wanted)
 
     def _not_now(self) -> str | None:
-        """Return the reason why no change can be made now (rule 1), or None if a change is possible."""
+        """Return why no change can be made now (rule 1), or None if a change is possible."""
         state = self._state
         if self._transfer.target is not None:
             return "the leader is handing over"
@@ -278,13 +276,12 @@ class Reconfiguration:
         )  # fmt: skip
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
-        """Return an empty list if a majority of `voters` can be reached (rule 4). Otherwise, return the voters that
-        can't be reached."""
+        """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""
         near = self._near()
         return [] if replace(self._state.members, voters=voters).is_majority(near) else sorted(voters - near)
 
     def _near(self) -> set[str]:
-        """Return the members that can be reached: the leader, and those that have answered it recently."""
+        """Return the reachable members: this leader, and the peers that have answered recently."""
         state, rounds = self._state, self._replication.rounds
         since = state.clock() - state.options.election_timeout
         return {state.address} | {

@@ -25,8 +25,8 @@ from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
 #    entries that are on its own disk.
 # 3. The leader sends entries before it writes them to its own disk, so that all nodes write at the same time. It
 #    resends an entry only if the connection was lost, or if the follower reports that the entry is missing.
-# 4. The bytes in flight to each follower are limited, so that a slow follower takes little memory on the leader and
-#    does not delay the others.
+# 4. The bytes in flight to each follower are limited, so that a slow follower uses little memory on the leader and does
+#    not delay other followers.
 
 
 logger = Logger(__name__)
@@ -35,7 +35,7 @@ MESSAGE_BYTES = 1024 * 1024
 """How many bytes of entries one `AppendEntries` may contain. A larger entry is sent on its own."""
 
 COMMIT_DELAY = 0.005
-"""How long the leader may hold back a new commit index so that it can send it with the next entries, in seconds."""
+"""How long the leader may delay a new commit index in order to piggyback it on the next entries, in seconds."""
 
 WINDOW_BYTES = 8 * 1024 * 1024
 """The leader stops sending entries to a follower while at least this many bytes are in flight to that follower."""
@@ -55,12 +55,11 @@ class Replication:
         self._state, self._outbox, self._elections = state, outbox, elections
         self._snapshots, self._digest_comparison = snapshots, digest_comparison
         self.rounds = QuorumRounds(state)
-        """Every `AppendEntries` belongs to a round, so the replies also confirm that this node still leads."""
+        """Every `AppendEntries` belongs to a round, so the replies also confirm that this node is still the leader."""
         self.entries_resent = 0
         self._disk_full = False  # whether the cluster had no room for more values when the last round began
-        # Caches the entries that the current call to `send` has read from the log. Each key is the index of the first
-        # entry in a message. The value contains the term of the preceding log entry, the entries in the message, and
-        # their total size in bytes.
+        # Caches the entries that the current call to `send` has read from the log. Maps the first index in a message to
+        # (term of the preceding entry, entries, total size in bytes).
         self._read: dict[int, tuple[int, list[Entry], int]] = {}
         self.reset()
 
@@ -99,7 +98,7 @@ class Replication:
         self._read.clear()
 
     def send_commit_index(self) -> None:
-        """Leader: send the new commit index to those followers where a caller is waiting for it.
+        """Leader: send the new commit index to each follower on which a caller is waiting for it.
 
         Other followers get it with the next entries, or after `COMMIT_DELAY`. A separate message for each write would
         double their work.
@@ -154,7 +153,7 @@ class Replication:
         prev_index = peer.next_index - 1
         prev_term = state.log.term_at(prev_index)
         if prev_term is None or peer.snapshot_sending is not None:
-            prev_index = prev_term = 0  # a heartbeat that verifies no entries
+            prev_index = prev_term = 0  # skip the log consistency check
         self._send(peer, prev_index, prev_term, [], now)
         peer.sent_at = now  # set this even if nothing was sent, so that a disconnected peer causes no busy loop
 
@@ -243,14 +242,14 @@ class Replication:
 
 # -- append entries ---------------------------------------------------------------------------------------------------
 #
-# How a follower takes entries from the leader (Raft 5.3, figure 2, AppendEntries).
+# How a follower accepts entries from the leader (Raft 5.3, figure 2, AppendEntries).
 #
 # Rules:
 #
 # 1. A follower truncates its log only from the first entry that conflicts with the leader's (figure 2).
-# 2. A follower acknowledges an entry only if the message that it is answering proves that the entry matches the
-#    leader's. It treats an entry as committed only if this or an earlier message from the current leader has proved
-#    that the entry matches.
+# 2. A follower acknowledges an entry only if the message being answered proves that the entry matches the leader's log.
+#    It treats an entry as committed only if this or an earlier message from the current leader has proved that the
+#    entry matches.
 
 
 class Follower:
@@ -267,7 +266,7 @@ class Follower:
     ) -> None:
         self._state, self._outbox, self._log = state, outbox, log
         self._elections, self._heard_leader, self._digest_comparison = elections, heard_leader, digest_comparison
-        self._verified = (0, 0)  # (term, index): up to this index, the log matches that of this term's leader
+        self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
@@ -345,13 +344,13 @@ class Follower:
 #
 # Rules:
 #
-# 1. Only a leader appends commands. Any other node refuses forwarded commands and says who leads.
+# 1. Only a leader appends commands. Any other node refuses forwarded commands and names the leader.
 # 2. A command may be lost if the leader crashes, the connection breaks or the receiver refuses the command. Each of
 #    these changes what `route` returns, and `Proposals` then resends the unanswered commands.
-# 3. A command that is larger than the leader's `Options` allow, because it comes from a program or a node with larger
-#    ones, does not get into the log. A batch without operations takes its place, so that its sender learns that nothing
-#    was written. The members accept each other's entries whatever their own `Options` are. Only members of release
-#    0.2.0 don't, and stop acknowledging entries that are too large for theirs: upgrade them before you raise a limit.
+# 3. A program or node with higher limits may send a command that is too large for the leader's `Options`. An empty
+#    batch is appended instead, so that the sender learns that nothing was written. Members accept each other's entries
+#    regardless of their own `Options`. The exception is release 0.2.0, which stops acknowledging entries that exceed
+#    its own limits: upgrade such members before you raise a limit.
 
 
 BESIDE_COMMAND = 512 * 1024
@@ -364,7 +363,7 @@ class Forwarding:
     def __init__(
         self, state: RaftState, outbox: Outbox, elections: Elections, propose: Callable[[bytes], None]
     ) -> None:
-        """`propose` appends a command to the log. It is called only while this node leads."""
+        """`propose` appends a command to the log. It is called only while this node is the leader."""
         self._state, self._outbox, self._elections, self._propose = state, outbox, elections, propose
         self._refused = 0
         self._max_bytes = state.options.max_frame_bytes - BESIDE_COMMAND
@@ -389,7 +388,7 @@ class Forwarding:
         return not self._state.peers
 
     def send(self, command: bytes) -> bool:
-        """Send a command to the leader. Returns False if it was certainly not sent."""
+        """Send a command to the leader. Returns False if it was definitely not sent."""
         state = self._state
         if len(command) > self._max_bytes:
             command = self._without_operations(command)
@@ -400,7 +399,7 @@ class Forwarding:
         return leader is not None and self._outbox.send(leader, Propose(state.term, command))
 
     def _without_operations(self, command: bytes) -> bytes:
-        """Return an empty batch in place of one that is too large (rule 3), and a no-op in place of anything else."""
+        """Return the replacement for an oversized command (rule 3): an empty batch for a batch, otherwise a no-op."""
         batch = cmd.decode(command)
         why = f"refused a write of {len(command)} bytes: it is larger than this node's Options allow"
         self._state.warn("too large", why)
@@ -409,7 +408,7 @@ class Forwarding:
         return cmd.encode(cmd.Batch(batch.session, batch.sequence, batch.acknowledged, []))
 
     def on_propose(self, peer: Peer, message: Propose) -> None:
-        """Append a command that a follower has forwarded, or refuse it if this node does not lead."""
+        """Append a command that a follower has forwarded, or refuse it if this node is not the leader."""
         state = self._state
         if not cmd.may_be_proposed(message.command):
             why = f"ignored a proposal of {peer.address} that is neither a write nor a session of this release"
@@ -422,7 +421,7 @@ class Forwarding:
             self._outbox.send(peer, ProposeRefused(state.term, state.leader))
 
     def on_refused(self, peer: Peer, message: ProposeRefused) -> None:
-        """Handle a refused command: the peer that received it does not lead."""
+        """Handle a refused command: the peer that received it is not the leader."""
         state = self._state
         self._elections.see_term(message.term)
         if message.term == state.term and peer.address == state.leader:

@@ -31,7 +31,7 @@ from replidict.version import Release
 
 
 class Peer:
-    """Another member of the cluster. The indices are valid only while this node leads.
+    """Another member of the cluster. The indices are valid only while this node is the leader.
 
     Invariants: the peer has all entries up to `match_index` on disk, and they match the leader's. `match_index <
     next_index <= log.last_index + 1`.
@@ -42,9 +42,9 @@ class Peer:
         self.node = Node(address)
         self.node_id: str | None = None  # the id of the node that was last accepted at this address
         self.release: Release | None = None  # the release that the node at this address last reported
-        self.election_timeout = 0.0  # that of the peer, as it last reported; 0 if it didn't
+        self.election_timeout = 0.0  # as last reported by the peer; 0 if not reported
         self.connected = False
-        # How many connections there have been so far. Each time this increases, messages may have been lost.
+        # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
         self.heard_at = float("-inf")  # when the peer last answered, on this node's clock
         self.stamp = 0.0  # when the peer sent its last answer, on the peer's own clock
@@ -60,7 +60,7 @@ class Peer:
         self.commit_due = float("inf")  # the time on this node's clock at which to send the peer the commit index
         self.wants_commit = 0  # a caller on the peer is waiting for this index to be committed
         self.commit_sent = 0  # the last commit index sent to the peer
-        self.catching_up = (0, float("-inf"))  # a learner's round: the index that ends it, and when it began
+        self.catching_up = (0, float("-inf"))  # (target index, start time) of a learner's catch-up round
         self.disk_full = False
         self.digest: DigestAt | None = None  # the last digest that the peer reported
         self.snapshot_sending: str | None = None
@@ -69,11 +69,11 @@ class Peer:
 
     def reconnected(self) -> None:
         """Arrange to resend everything after the last acknowledged entry: messages in flight may have been lost."""
-        self.stamp = 0.0  # the peer may have restarted, and its clock with it
+        self.stamp = 0.0  # the peer may have restarted, which can reset its clock
         self.probe(self.match_index + 1 if self.match_index else self.next_index)
 
     def probe(self, next_index: int) -> None:
-        """Continue with the entry at `next_index`, and send only one message until the peer has acknowledged it."""
+        """Continue with the entry at `next_index`, with only one message in flight until it is acknowledged."""
         self.next_index, self.probing = next_index, True
         self.in_flight: deque[tuple[int, int]] = deque()  # (index of the last entry, size) of each unanswered message
         self.in_flight_bytes = 0
@@ -153,7 +153,7 @@ class Configurations:
     """The configurations in the log, oldest first; the last one is in force."""
 
     def __init__(self, applied: MemberSet, entries: Iterable[Entry] = ()) -> None:
-        """Begin with the applied configuration, and those in the log entries after it."""
+        """Start with the applied configuration, and add any configurations found in `entries`."""
         self._known = [applied]
         self.current = applied
         """The configuration in force."""
@@ -175,7 +175,7 @@ class Configurations:
         return next((members for members in reversed(self._known) if members.index <= commit_index), self._known[0])
 
     def note(self, entries: Iterable[Entry]) -> bool:
-        """Add the configurations among new log entries. Returns whether there were any."""
+        """Add any configurations found in new log entries. Returns whether there were any."""
         before = len(self._known)
         for entry in entries:
             if cmd.is_configuration(entry.command) and entry.index > self.current.index:
@@ -263,10 +263,10 @@ class RaftState:
         self.peers: dict[str, Peer] = {}
         self.refuses_values = False
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
-        # Callbacks that `ClockKeeper`, the cluster's clock, provides. The leader calls `before_timed` before it appends
-        # an entry that needs the time, and `tell_time` to get the time that it sends to the followers. A follower
-        # passes that time to `hear_time`. Before it answers a read, the leader calls `expire_due`, which appends a
-        # `Tick` if a key has expired and returns the index of the last `Tick` that removes a key.
+        # Callbacks provided by `ClockKeeper`, the cluster's clock. The leader calls `before_timed` before it appends an
+        # entry that needs the time, and `tell_time` to get the time that it sends to the followers. A follower passes
+        # that time to `hear_time`. Before it answers a read, the leader calls `expire_due`, which appends a `Tick` if a
+        # key has expired and returns the index of the last `Tick` that removes a key.
         self.before_timed: Callable[[], None] = lambda: None
         self.tell_time: Callable[[], int] = lambda: 0
         self.hear_time: Callable[[int], None] = lambda milliseconds: None
@@ -275,17 +275,17 @@ class RaftState:
         """Returns whether a watcher or another caller on this node is waiting for the next commit."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
-        """Log a line, unless one about the same subject was logged within the last minute."""
+        """Log a message, at most once per minute for each subject."""
         self.log_throttle.log(about, self.clock(), text, level)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, as far as it knows."""
+        """Whether this node is the leader, as far as it knows."""
         return self.role is LEADER
 
     @property
     def leading_peer(self) -> Peer | None:
-        """The peer that leads the current term. None if the leader is unknown or is this node."""
+        """The leader of the current term, as a peer. None if the leader is unknown or is this node."""
         return None if self.leader is None else self.peers.get(self.leader)
 
     def has_room(self, size: int = 0) -> bool:
@@ -296,7 +296,7 @@ class RaftState:
         if self.role is not LEADER:
             return not self.refuses_values
         full = set() if self.store.has_room(size) else {self.address}
-        for peer in self.peers.values():  # not a comprehension: Python would make another call for it
+        for peer in self.peers.values():  # a comprehension would cost an extra function call
             if peer.disk_full:
                 full.add(peer.address)
         voters = self.configurations.current.voters
@@ -347,7 +347,7 @@ class QuorumRounds:
         self.confirmed_at = float("-inf")
         """When the round `confirmed` began, on this node's clock; `-inf` if none was confirmed since `reset`."""
         self.quickest: frozenset[str] = frozenset()
-        """The voters whose answers confirmed the round `confirmed`."""
+        """The voters whose answers made up the majority for round `confirmed`."""
 
     def reset(self) -> None:
         """Forget all answers, because this node has become leader or has stepped down."""

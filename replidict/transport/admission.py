@@ -18,18 +18,18 @@ from replidict.transport.sockets import SocketConnection
 
 # -- clients ----------------------------------------------------------------------------------------------------------
 #
-# Limits the number of a node's clients and the memory that their requests take.
+# Limits the number of a node's clients and the memory that their requests use.
 #
 # Rules:
 #
 # 1. At most `CLIENTS_MAX` clients are connected. When another one connects, the node disconnects the client that has
 #    been idle longest. If none is idle, it refuses the new one.
-# 2. A client has at most `REQUESTS_MAX` pending requests. The requests of all clients together take at most `room`
+# 2. A client has at most `REQUESTS_MAX` pending requests. The requests of all clients together use at most `room`
 #    bytes, which is `BYTES_MAX` plus the largest frame. A client that exceeds a limit is disconnected.
-# 3. The incomplete requests and unsent answers of all clients may take another `room` bytes. If they take more, the
-#    node looks at the clients that use more than their share (`BYTES_MAX / CLIENTS_MAX`), and disconnects the one that
-#    has been inactive longest. So there is always room for one large request or answer, and a client whose requests and
-#    answers are small is never disconnected for this reason.
+# 3. The incomplete requests and unsent answers of all clients may use another `room` bytes. Above this limit, the node
+#    disconnects the least recently active client among those that exceed their share (`BYTES_MAX / CLIENTS_MAX`). So
+#    there is always room for one large request or answer, and a client whose requests and answers are small is never
+#    disconnected for this reason.
 # 4. A client that doesn't read its answers, or stops in the middle of a request, is disconnected after `STALL_MAX`
 #    seconds.
 # 5. `on_over` is called for a request that has timed out or whose client has disconnected. Such a request must not be
@@ -64,7 +64,7 @@ class ConnectedClient:
 
     @property
     def held(self) -> int:
-        """How many bytes the client's incomplete request and unsent answers take (rule 3)."""
+        """How many bytes the client's incomplete request and unsent answers use (rule 3)."""
         return self.connection.session.held + self.connection.queued
 
     @property
@@ -85,7 +85,7 @@ class Clients:
         max_frame_bytes: int,
     ) -> None:
         """`queue` sends a frame to a client. `part` sends a client a last message and then disconnects it. `drop`
-        disconnects a client without a message. Its last two arguments are a code and a text that give the reason."""
+        disconnects a client without a message. The last two arguments of `drop` are the reason's code and text."""
         self._queue, self._part, self._drop, self._tag_bytes = queue, part, drop, tag_bytes
         self.room = BYTES_MAX + max_frame_bytes
         self.on_request: Callable[[int, Request], None] | None = None
@@ -154,7 +154,7 @@ class Clients:
         return "sent"
 
     def check_room(self, number: int) -> None:
-        """Enforce rule 3 after this client's data has grown."""
+        """Enforce rule 3 after this client's buffers have grown."""
         client = self._clients.get(number)
         while client is not None and client.held and sum(each.held for each in self._clients.values()) > self.room:
             large = [each for each in self._clients.values() if each.held > BYTES_MAX // CLIENTS_MAX]
@@ -175,8 +175,8 @@ class Clients:
         return frame(encode(answer), self._tag_bytes)
 
     def deadline(self, number: int, now: float) -> tuple[float, str, str]:
-        """Report the requests of a client that have timed out. Returns until when the client may stay connected as it
-        is, and the code and text of the reason."""
+        """Report a client's timed-out requests. Returns when to disconnect the client if nothing changes, and the
+        reason's code and text."""
         client = self._clients[number]
         connection = client.connection
         if connection.taken != client.taken or (client.under_way and connection.idle):
@@ -205,11 +205,11 @@ class Clients:
 # Rules:
 #
 # 1. There are at most `UNAUTHENTICATED_MAX` such connections. To make room for a new one, the node closes a connection
-#    from the host that has the most. So a flood of connections from one host keeps out only that host.
+#    from the host that has the most. So a flood of connections from one host locks out only that host.
 # 2. Among the connections of that host, refused ones are closed first, and then those at the earliest stage of the
 #    handshake. A member gets through the first stages quickly, and nobody reaches the last stage without the secret.
-# 3. Among connections at the same stage, one is chosen at random. If it were always the oldest, a flood that is faster
-#    than a handshake would keep a member out for good.
+# 3. Among connections at the same stage, one is chosen at random. If the oldest were always closed, a fast enough flood
+#    would stop a member from ever completing its handshake.
 #
 # All IPv6 addresses in a /64 network count as one host, because one host can use them all.
 
@@ -218,7 +218,7 @@ UNAUTHENTICATED_MAX = 128
 
 
 def unauthenticated(connections: Iterable[SocketConnection]) -> list[SocketConnection]:
-    """Return the connections that others have opened and that belong to no peer or client, or no longer do."""
+    """Return the incoming connections that don't currently belong to a peer or client."""
     return [
         each
         for each in connections

@@ -29,18 +29,17 @@ from replidict.transport.sockets import SocketConnection, Target, connected, dia
 # 1. The node with the greater address connects to the other one. After `MISSED_CALL` seconds without a connection, the
 #    node with the smaller address connects as well: the other node may not know it as a member yet, or may be unable to
 #    reach it.
-# 2. If both nodes connect at the same time, the node with the greater address decides which connection they keep. If
-#    both decided, each might keep the connection that the other one closes. If the other node connects while the
-#    deciding node is still opening its own connection, the deciding node accepts the new connection and closes its own.
-#    Once its own connection is open, it refuses connections from the other node for `MISSED_CALL` seconds. After that
-#    time, it accepts them, because a node that connects again must have lost the first connection.
-# 3. Each kind of failure to reach a peer is logged only once until the peer is connected.
+# 2. If both nodes connect at the same time, the node with the greater address decides which connection they keep. (If
+#    both decided, they might close both connections.) If that node is still opening its outgoing connection, it closes
+#    it and accepts the incoming one. If the outgoing connection is already open, the node refuses incoming ones for
+#    `MISSED_CALL` seconds. Later ones are accepted, because a peer that reconnects must have lost the first connection.
+# 3. While a peer is unreachable, each kind of connection failure is logged only once.
 
 
-# The pause between attempts to connect: its initial and maximum length in seconds, and the factor by which it grows.
+# The reconnect backoff: the initial and maximum delay in seconds, and the growth factor.
 PAUSE_FIRST, PAUSE_LAST, PAUSE_FACTOR = 0.2, 0.5, 1.3
 MISSED_CALL = 1.5  # seconds without a connection after which the node with the smaller address connects as well
-# How long a peer that has never connected may stay away, and how long a lookup may take, before a warning is logged.
+# A warning is logged if a peer's first connection or a name lookup takes longer than this.
 MISSED_AFTER = 5.0  # seconds
 
 
@@ -111,7 +110,7 @@ class Pair:
         return level
 
     def _wait(self, now: float) -> None:
-        """Connect again after a pause, or immediately if the peer has another socket address."""
+        """Schedule a retry with backoff, or an immediate one if the peer has an untried socket address."""
         if not self.targets:
             self.due = now + self._pause
             self._pause = min(self._pause * PAUSE_FACTOR, PAUSE_LAST)
@@ -119,12 +118,12 @@ class Pair:
 
 # -- dialing ----------------------------------------------------------------------------------------------------------
 #
-# Connects to peers, logs failures, and tries again. Also checks whether a process is still listening at the address of
-# a peer that closed its connection. What may block, such as looking up a name, is done in threads.
+# Connects to peers, logs failures, and retries. Also checks whether a process is still listening at the address of a
+# peer that closed its connection. Blocking calls, such as name lookups, run in threads.
 
 
 CONNECT_TIMEOUT = 1.0  # how long connecting to one address may take, in seconds
-LINES_PER_PEER = 5  # the maximum number of lines about one peer that are logged per minute, for each log level
+LINES_PER_PEER = 5  # the maximum number of log lines per minute for each peer and log level
 LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
 PROBE_INTERVAL = 0.002  # how often to check whether a probe has finished, in seconds
 LOOKUP_JOIN = 2.0  # how long `close` waits for lookups and probes, in seconds
@@ -195,7 +194,7 @@ class Dialing:
         self._log_throttle.log(address, now, f"connected to {address}", logging.INFO, LINES_PER_PEER)
 
     def probe(self, address: str) -> None:
-        """Start to check whether a process listens at an address."""
+        """Start checking whether a process is listening at an address."""
         host, port = split_address(address)
         if not self._loopback_only or is_loopback(host):
             self.probes[address] = self._begin(partial(refuses, host, port), "replidict-probe")
@@ -235,8 +234,8 @@ _NO_WAY = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH}
 
 def refuses(host: str, port: int) -> bool:
     """Connect to all IP addresses of a host. Returns True if all of them refuse the connection, and False if one does
-    not answer. In any other case, for instance if one accepts, connects again, up to `ROUNDS` times in total, and then
-    returns False. Raises `ReplidictError` if the name can't be resolved."""
+    not answer. Any other result, such as an accepted connection, causes a retry. Returns False after `ROUNDS` attempts.
+    Raises `ReplidictError` if the name can't be resolved."""
     targets = look_up(host, port)
     for _ in range(ROUNDS):
         codes: set[int | None] = set()

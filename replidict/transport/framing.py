@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A frame is a 4-byte big-endian length and a body. The length is checked as soon as it has arrived, so that a peer
-   can't make this side buffer a body that is too long.
+1. A frame is a 4-byte big-endian length and a body. The length is checked as soon as it arrives, so that a peer can't
+   make this side buffer an oversized body.
 2. A stream may arrive in chunks of any size. Splitting it into frames takes linear time.
 3. Invalid data raises `WireError` and nothing else.
 """
@@ -45,8 +45,8 @@ class FrameReader:
         return len(self._buffer)
 
     def whole(self, data: bytes | memoryview) -> bytearray | None:
-        """Return the frame's body if `data` is exactly one frame, which is the usual case. Otherwise, return None, and
-        the caller must pass `data` to `cut`."""
+        """Return the frame's body if `data` is exactly one frame, which is the usual case. Otherwise, return None: the
+        caller must then pass `data` to `cut`."""
         length = len(data) - 4
         if not self._buffer and 0 < length <= self.max_bytes and int.from_bytes(data[:4], "big") == length:
             return bytearray(data[4:])

@@ -69,7 +69,7 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Says why the sender closes the connection."""
+    """Says why the sender is closing the connection."""
 
     code: _Text
     text: _Text
@@ -84,7 +84,7 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # -- handshake --------------------------------------------------------------------------------------------------------
 #
 # The session of a connection: first the handshake, then messages. It does no I/O: its owner passes in the received
-# bytes, and gets back the messages in them and the bytes that must be sent.
+# bytes, and gets back the decoded messages and the bytes to send.
 #
 # Rules:
 #
@@ -99,9 +99,9 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # 6. A client (see `client_messages`) connects without an address or a node id. It authenticates like a node, but its
 #    certificate may be for any name, it need not know the cluster id, and it can only send requests. An authenticated
 #    client can read, write and administer the dict.
-# 7. If an authenticated node connects but is not a member, or is no longer one, this side sends it the message that
-#    `farewell` returns, which lists the members. This side then reads one message from that node, which may show that
-#    this side's own list of members is outdated. Any further messages are ignored.
+# 7. If an authenticated node connects but is not a current member, this side sends it the list of members (`farewell`).
+#    This side then reads one message from that node, which may show that this side's own list of members is outdated.
+#    Any further messages are ignored.
 #
 # This is the handshake. It is the same in all modes, except that the proofs are empty in plain mode and TLS mode:
 #
@@ -129,7 +129,7 @@ FIRST_WORDS_MAX_BYTES = 64 * 1024
 PING, CLOSE = b"\x00", b"\x01"
 
 _REFUSALS = frozenset({"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed"})
-"""The codes with which a session refuses the other side."""
+"""The error codes that a session may send in `Refused`."""
 
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
@@ -150,8 +150,8 @@ class NodeIdentity:
 
 
 class SessionState(Enum):
-    """The state of a session. The side that connects is in `CALLING` until `start` is called or, with TLS, until TLS is
-    established."""
+    """The state of a session. The initiator stays in `CALLING` until `start` is called. With TLS, it stays there until
+    the TLS handshake is complete."""
 
     CALLING = 0
     AWAIT_HELLO = 1
@@ -206,7 +206,7 @@ class WireSession:
         self.proven = False
         """Whether the peer has authenticated as a node of this cluster."""
         self.unwelcome: str | None = None
-        """Why the peer is sent `farewell`, or None if it isn't."""
+        """Why the peer was refused as a non-member and gets `farewell`. None otherwise."""
         self.farewell: Message | None = None
         self.output: list[bytes] = []
         self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
@@ -239,7 +239,7 @@ class WireSession:
         """Process received bytes. Yields `OPENED` once, and then messages. If one side is a client, the messages are
         requests or answers.
 
-        Raises only `WireError`, now or while the caller iterates over the result.
+        Raises only `WireError`, either during the call or while the caller iterates over the result.
         """
         if self.state is SessionState.OPEN and self.tls is None and (body := self._reader.whole(data)) is not None:
             try:
@@ -281,14 +281,14 @@ class WireSession:
         self._reader.forget()
 
     def take_output(self) -> list[bytes]:
-        """Return the frames that the session itself has to send. The caller must send them before any frame that it
-        seals afterwards."""
+        """Return the frames that the session itself has generated. The caller must send them before any frame that is
+        sealed later."""
         taken, self.output = self.output, []
         return taken
 
     def seal(self, framed: bytes) -> bytes:
         """Append the tag to a frame in secret mode. In the other modes, return the frame unchanged. The tags are
-        numbered, so the caller must send all results, in the order in which they were returned."""
+        numbered, so the caller must send every sealed frame, in order."""
         if self._send is None:
             return framed
         return framed + self._send.tag(memoryview(framed)[4:])
@@ -409,7 +409,7 @@ class WireSession:
         self.peer = hello
 
     def _check_name(self, address: str) -> None:
-        """Refuse the peer if `address` is invalid or, in TLS mode, if the peer's certificate is not for it."""
+        """Refuse the peer if `address` is invalid or doesn't match the peer's TLS certificate."""
         try:
             host, _ = split_address(address)
             named = self.tls is None or self.tls.peer_is(host, self._security.names)

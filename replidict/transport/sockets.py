@@ -30,7 +30,7 @@ Target = tuple[socket.AddressFamily, Any]  # address family and socket address
 
 
 def numeric(host: str, port: int) -> list[Target]:
-    """Return the socket addresses of an IP address or `localhost`, without a lookup. Returns an empty list for other
+    """Convert an IP address or `localhost` to socket addresses, without a lookup. Returns an empty list for other
     names."""
     if host.lower() == "localhost":
         return [*numeric("127.0.0.1", port), *numeric("::1", port)]
@@ -79,7 +79,7 @@ CHUNK_BYTES = 256 * 1024
 FLUSH_ROUNDS = 8
 ACCEPTS_PER_POLL = 16
 ACCEPT_PAUSE = 1.0  # how long to stop accepting connections when file descriptors run out, in seconds
-FRAME_OVERHEAD = 64  # how many bytes a queued frame takes in memory in addition to its contents
+FRAME_OVERHEAD = 64  # the memory overhead of each queued frame, in bytes
 
 OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 """The `errno` values of a process that has run out of file descriptors, or of memory for another socket."""
@@ -118,7 +118,8 @@ class SocketConnection:
         self._frames: deque[bytes | memoryview] = deque()
         self.queued = 0
         """Bytes waiting to be sent."""
-        # The rest of the data that is being sent. It may already be encrypted, so it must be sent before anything else.
+        # The unsent remainder of the current chunk. It may already be encrypted, so it must be sent before anything
+        # else.
         self._on_wire: bytes | memoryview = b""
 
     @property
@@ -190,7 +191,7 @@ class Listener:
         self._watch()
 
     def tick(self, now: float) -> None:
-        """Start accepting connections again if the pause after running out of file descriptors is over."""
+        """Resume accepting connections `ACCEPT_PAUSE` seconds after running out of file descriptors."""
         if now >= self._again:
             self._again = float("inf")
             self._watch()
@@ -300,8 +301,8 @@ def _listener(family: socket.AddressFamily, target: Any) -> socket.socket:
 
 
 def dial(target: Target, timeout: float = 0.0) -> socket.socket:
-    """Return a socket that is connected to `target` or, without a timeout, still connecting. Raises `OSError` if that
-    fails, or `TimeoutError` after `timeout` seconds."""
+    """Return a socket connected to `target`. Without a timeout, it may still be connecting. Raises `OSError` on
+    failure, or `TimeoutError` after `timeout` seconds."""
     with closed_on_error(closed_in_child(socket.socket(target[0], socket.SOCK_STREAM))) as sock:
         sock.settimeout(timeout)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -335,7 +336,7 @@ def connected(sock: socket.socket) -> bool:
 #
 # Rules:
 #
-# 1. The work per event is limited. A single read takes less data from an unauthenticated connection than from a peer.
+# 1. The work per event is limited. Clients and unauthenticated connections have a smaller read limit than peers.
 # 2. Connections are closed in `close_failed`, never during a poll, so that no event reaches the wrong socket.
 # 3. Invalid data from the network raises no exception here. Exceptions from the owner's callbacks are not caught,
 #    because they must stop the node.
@@ -350,9 +351,9 @@ _READ, _WRITE = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR, POLL_EVENT_TYPE.WR
 class Traffic:
     """The connections of one node.
 
-    `heard` is called with each message that a session yields, unless the connection has a `hear` of its own. `moved` is
-    called after a client or an unauthenticated peer has sent data. When a connection has failed, `ended` is called with
-    an error code, the error text, and whether the peer sent this error.
+    `heard` is called with each message that a session yields, unless the connection has its own `hear` callback.
+    `moved` is called after a client or an unauthenticated peer has sent data. When a connection has failed, `ended` is
+    called with an error code, the error text, and whether the peer sent this error.
     """
 
     def __init__(
@@ -398,15 +399,15 @@ class Traffic:
             self._flush(connection)
 
     def say(self, connection: SocketConnection) -> None:
-        """Send the frames that the session itself has to send, such as those of the handshake."""
+        """Send the frames that the session itself has generated, such as handshake frames."""
         for framed in connection.session.take_output():
             connection.queue(framed)
         if not connection.wants_write:
             self._flush(connection)
 
     def fail(self, connection: SocketConnection, code: str, text: str, by_peer: bool = False) -> None:
-        """Mark a connection as failed, and tell the owner. `close_failed` closes the socket later. For a connection
-        that broke, `code` is "ended" if the other end has certainly closed it, otherwise "lost"."""
+        """Mark a connection as failed, and notify the owner. `close_failed` closes the socket later. For a broken
+        connection, `code` is "ended" if the other end definitely closed it, and "lost" otherwise."""
         if not connection.dead:
             connection.dead, connection.ended = True, code in ("ended", "closed")
             self.dead.append(connection)

@@ -33,8 +33,8 @@ from replidict.version import Release
 #
 # 1. Everything runs in the thread that polls and calls `tick`. Only the constructor and `destroy` may block.
 # 2. The engine learns of a connection only after both sides have accepted each other. It is told once that the peer is
-#    connected, then gets the messages in order, and is told once that the peer is disconnected. `post` never reports a
-#    disconnection; `tick` or a poll does that later.
+#    connected, then gets the messages in order, and is told once that the peer is disconnected. Disconnections are
+#    reported by a later `tick` or poll, never by `post`.
 # 3. There is at most one connection for each pair of nodes. A new one replaces the old one.
 # 4. Unauthenticated connections can use only limited memory and processor time. For each host, they cause at most one
 #    log line per minute. A peer can cause a few lines per minute.
@@ -60,7 +60,7 @@ class MemberInterface(Protocol):
         """Called with each message from a connected peer."""
 
     def members_are(self) -> MembersAre:
-        """Return the list of members, for a node that connects but is not one of them."""
+        """Return the list of members, to send to a non-member that connects."""
 
     def peer_closed(self, address: str, may_hold_lease: bool) -> None:
         """Called when a connection was lost because the peer closed it."""
@@ -77,7 +77,7 @@ class MemberInterface(Protocol):
 
 
 class TcpTransport(Transport):
-    """PySyncObj's `Transport` over TCP. The constructor starts to listen, and raises `ReplidictError` if it can't."""
+    """PySyncObj's `Transport` over TCP. The constructor starts listening, and raises `ReplidictError` if it can't."""
 
     def __init__(
         self,
@@ -120,7 +120,7 @@ class TcpTransport(Transport):
 
     @override
     def addNode(self, node: Node) -> None:
-        """Accept connections from a node, and connect to it if that is this side's task (see `dialing`)."""
+        """Accept connections from a node, and connect to it if this side is the initiator (see `dialing`)."""
         if not self._destroyed and node.id != self._me.address and node.id not in self._peers:
             self._peers[node.id] = Pair(self._me.address, node, self._clock())
             self._tick_by(float("-inf"))
@@ -153,8 +153,8 @@ class TcpTransport(Transport):
         self._tick_by(float("-inf"))
 
     def post(self, address: str, message: Message) -> bool:
-        """Send a message to a peer, or queue it. Returns False if there is no connection, if its queue is full, or if
-        the message is too large or can't be sent."""
+        """Send a message to a peer, or queue it. Returns False if there is no connection, the send queue is full, the
+        message is too large, or sending fails."""
         peer = self._peers.get(address)
         connection = peer.live if peer is not None else None
         if connection is None or (connection.wants_write and connection.full):
@@ -235,7 +235,7 @@ class TcpTransport(Transport):
     # -- connections ------------------------------------------------------------------------------------------------
 
     def _hear(self, connection: SocketConnection, event: Message | Request | Answer | Opened) -> None:
-        """Handle a message or event from a connection that is not, or not yet, an established peer connection."""
+        """Handle a message or event from any connection other than an established peer connection."""
         if event is OPENED:
             self._open(connection)
         elif connection.session.farewell is not None:
@@ -247,8 +247,8 @@ class TcpTransport(Transport):
             self.clients.hear(connection.client, event, connection.heard_at)
 
     def _moved(self, connection: SocketConnection) -> None:
-        """Called after a client or an unauthenticated peer has sent data. Checks how much memory the client uses, or
-        records that this side has accepted the peer."""
+        """Called after a client or an unauthenticated peer has sent data. For a client, checks its memory use. For a
+        peer that this side has just accepted, calls `_expect`."""
         session = connection.session
         if connection.client is not None:
             self.clients.check_room(connection.client)
@@ -257,7 +257,7 @@ class TcpTransport(Transport):
 
     def _open(self, connection: SocketConnection) -> None:
         """Called when both sides have accepted each other. Tells the engine about a new peer, and `Clients` about a new
-        client. A node that is not a member is only sent the list of members, and is then disconnected."""
+        client. A non-member is sent the list of members and then disconnected."""
         # The session has already sealed some frames of its own, so these must be queued before any others.
         self._traffic.say(connection)
         session, now = connection.session, self._clock()
@@ -287,7 +287,7 @@ class TcpTransport(Transport):
         self._onNodeConnected(peer.node)
 
     def _expect(self, connection: SocketConnection, address: str) -> None:
-        """Record that this side has accepted a peer that has connected. The peer has not accepted this side yet."""
+        """Record that this side has accepted a peer's incoming connection. The peer has yet to accept this side."""
         peer = self._peers.get(address)
         if peer is not None:
             peer.coming = connection
@@ -433,7 +433,7 @@ class TcpTransport(Transport):
         self._add(sock, remote, None, self._clock() + HANDSHAKE_TIMEOUT)
 
     def _make_room(self) -> None:
-        """Close a connection if there are too many unauthenticated ones for another."""
+        """If the limit on unauthenticated connections is reached, close one of them to make room."""
         victim = crowded_out(self._connections.values())
         if victim is not None:
             self._traffic.fail(victim, "crowd", "too many connections wait to be accepted")

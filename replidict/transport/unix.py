@@ -2,8 +2,8 @@
 
 Rules:
 
-1. The socket gets mode 0600 before it gets its final name. The process at the other end of a connection must have the
-   same user id, as reported by the operating system.
+1. The socket's mode is set to 0600 before it is renamed into place. The process at the other end of a connection must
+   have the same user id, as reported by the operating system.
 2. If a killed process has left its socket behind, the next process that listens replaces it in one atomic step.
 3. Only `ask` and `await_end` block. A `UnixConnection` that has failed is only marked as `dead`. Its owner closes it
    later, and never during a poll.
@@ -81,8 +81,8 @@ def listen(directory: Path) -> socket.socket:
 
 
 def call(directory: Path) -> socket.socket:
-    """Connect to the process that listens in a directory. Raises `OSError` if there is none, or `StorageError` if
-    another user runs it."""
+    """Connect to the process that listens in a directory. Raises `OSError` if there is none, or `StorageError` if that
+    process belongs to another user."""
     with closed_on_error(_socket()) as sock:
         sock.setblocking(False)
         with _short(directory, NAME) as path:
@@ -123,8 +123,9 @@ def await_end(sock: socket.socket, seconds: float) -> None:
 
 
 def accept(listener: socket.socket) -> socket.socket:
-    """Accept the next connection, and return its socket. Raises `OSError` if none is waiting or accepting fails, or if
-    this would have to wait for another thread: a signal handler in that thread may be waiting for the node."""
+    """Accept the next connection, and return its socket. Raises `OSError` if none is pending or accepting fails. Also
+    raises it rather than wait for another thread, because a signal handler in that thread may be waiting for the
+    node."""
     return open_closed_in_child(lambda: listener.accept()[0], wait=False)
 
 
@@ -209,7 +210,7 @@ class UnixConnection:
 
     @property
     def full(self) -> bool:
-        """Whether the send queue is so long that the owner should not add to it."""
+        """Whether the send queue is full. If so, the owner should stop adding to it."""
         return self.queued > FULL_BYTES
 
     def flush(self) -> None:
