@@ -3,13 +3,13 @@
 Rules:
 
 1. The node's thread serves all processes, with non-blocking sockets. Only requests that may block run in other threads.
-2. Entries are read from the log only when the connection to a process has room for them, so a slow process uses no
-   memory here. If the log no longer has the next entry that a process needs, the process gets the whole state again.
-   From then on, the log keeps the entries after this state until the process has caught up. A suspended process might
-   never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
+2. Entries are read from the log only when a process's connection can take more data, so nothing piles up in memory for
+   a slow process. If the log no longer has the next entry that a process needs, the process is sent the whole state
+   again. The entries that follow this state are then retained until the process has caught up. A suspended process
+   might never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
 3. When a process disconnects, its leases end at once. The node can't tell which leases the process was granted: a batch
-   of its commands may still be on its way to the leader, or the answer may not have arrived. So the node ends every
-   lease that the process has asked for, except those whose end the process has confirmed.
+   of its commands may still be in flight to the leader, or the answer may not have arrived. So the node ends every
+   lease that the process has asked for, except those that the process has confirmed as ended.
 4. Only processes of the same user may attach. Their messages are still checked, because every node must be able to
    apply what is in the log.
 """
@@ -56,7 +56,7 @@ from replidict.version import LEVEL
 logger = Logger(__name__)
 
 MOST = 512
-"""The maximum number of processes that may use the node, or have the dict open."""
+"""The maximum number of processes that may have the dict open, whether or not they use it."""
 
 LINES_MAX = 1000
 THREADS = 4
@@ -67,18 +67,18 @@ STANDING_EVERY = 1.0
 
 
 class NodeProcess(logging.Handler):
-    """What `AttachedProcesses` shares with the main thread of a node process (see `node_process`). It is also the
-    handler of that process's log records."""
+    """State shared between `AttachedProcesses` and the main thread of a node process (see `node_process`). Also serves
+    as that process's logging handler."""
 
     def __init__(self, settings: msg.NodeSettings) -> None:
         super().__init__()
         self.settings = settings
         self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
-        """Log lines of this process. They are sent to the program that has been attached longest, which logs them."""
+        """Log lines of this process. The longest-attached program receives them and logs them."""
         self.gone: SimpleQueue[tuple[msg.Leave | msg.GiveWay | None, socket.socket]] = SimpleQueue()
-        """Connections that the main thread takes over. Each comes with the last message from the process at the other
-        end, or None if that process died. A connection is put here if it was the last one, or if it belongs to a
-        `replidict serve` that wants to run the node (`GiveWay`)."""
+        """Connections that the main thread takes over. Each comes with the attached process's last message, or None if
+        that process died. A connection is queued here if no other connection remains, or if it comes from a
+        `replidict serve` that wants to take over the node (`GiveWay`)."""
         self.users: Callable[[], list[int | None]] = list
         """Returns the ids of the connected processes."""
 
@@ -96,8 +96,8 @@ class _Process:
         self.accepted = False
         """Whether `Attached` was sent to the process."""
         self.attached = 0
-        """0 until the process begins to use the dict: before that, it is only connected. Then, processes that attached
-        earlier have lower numbers."""
+        """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
+        used the dict yet."""
         self.takes_lines = False
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
@@ -105,7 +105,7 @@ class _Process:
         self.sent = 0
         """The index of the last entry sent to the process."""
         self.rows: Iterator[list[msg.Row]] | None = None
-        """The rows that still have to be sent, in parts, or None if the process is not being sent the whole state."""
+        """While the whole state is being sent to the process: the remaining rows, in chunks. Otherwise None."""
         self.applied = 0
         """The index of the last entry that the process has applied, as it last reported."""
         self.state_at: int | None = None
@@ -122,7 +122,7 @@ class _Process:
         """Commands that can't be sent to the leader yet."""
 
     def note_leases(self, batch: cmd.Batch) -> None:
-        """Add the leases that this batch opens or ends, and remove those whose end the process has confirmed."""
+        """Track the leases that this batch opens or ends. Forget those that the process has confirmed as ended."""
         for operation in batch.operations:
             if isinstance(operation, cmd.OpenLease):
                 self.leases.add(operation.lease)
@@ -139,8 +139,8 @@ class AttachedProcesses:
     def __init__(
         self, node: RaftNode, directory: Path, cluster: ClusterAdmin, backups: Backups, node_process: NodeProcess | None
     ) -> None:
-        """Accept connections from now on. `node_process` is None unless this process does nothing but run the
-        node. Raises `ReplidictError` if the socket can't be opened."""
+        """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
+        `ReplidictError` if the socket can't be opened."""
         try:
             self._listener = unix.listen(directory)
             self._named = (directory / unix.NAME).stat()
@@ -296,16 +296,16 @@ class AttachedProcesses:
             process.commands.popleft()
 
     def _fitting(self, process: _Process, command: bytes) -> bytes:
-        """Return a command, or if its values don't fit on the disk, the same batch without the operations that store
-        values. Each process checks this, too, but doesn't know what the others are writing. A node with peers doesn't
-        decide this alone."""
+        """Return the command to forward. If a batch doesn't fit on the disk, its operations that store values are
+        dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
+        drops operations here."""
         forwarding = self._node.engine.forwarding
         if forwarding.alone and not forwarding.has_room(len(command)):
             batch = cmd.decode(command)
             if isinstance(batch, cmd.Batch):
                 others = [each for each in batch.operations if not stores_value(each)]
                 if len(others) < len(batch.operations):
-                    self._told = None  # the processes learn how much room there is before they apply this batch
+                    self._told = None  # report the free space to the processes before they apply this batch
                     # A process of release 0.2.0 expects the results of all operations, or none.
                     return cmd.encode(replace_in(batch, operations=others if process.takes_lines else []))
         return command
@@ -374,7 +374,7 @@ class AttachedProcesses:
                 self._say(process, lines.popleft())
 
     def _report_status(self, now: float) -> None:
-        """Have the node's status sent to all processes if it has changed, and otherwise every `STANDING_EVERY`
+        """Queue the node's status for all processes whenever it changes, and at least every `STANDING_EVERY`
         seconds."""
         node, engine = self._node, self._node.engine
         route = engine.forwarding.route()
@@ -382,7 +382,7 @@ class AttachedProcesses:
             self._route = route
             self._routes += 1
             for process in self._processes.values():
-                process.commands.clear()  # processes send unanswered commands again when the route changes
+                process.commands.clear()  # processes resend unanswered commands when the route changes
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
@@ -409,8 +409,8 @@ class AttachedProcesses:
             process.status = body
         attached = [each for each in self._processes.values() if each.attached]
         if self._node_process is not None and attached:
-            # If work must be done only once per machine, programs written for 0.2.0 do it in the process whose
-            # `sharing` is "host". So the status says "host" in one process: the one that attached first.
+            # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
+            # "host" to exactly one process: the one that attached first.
             host = min(attached, key=attrgetter("attached"))
             host.status = msg.encode(replace_in(standing, status=replace(status, sharing="host")))
 
@@ -504,7 +504,7 @@ class AttachedProcesses:
 
     def close(self, failure: ReplidictError) -> None:
         """Disconnect all processes, because the node has stopped. They keep their leases and look for another node
-        process. If the node process has failed, send them the reason."""
+        process. If the node process has failed, they are also sent the reason."""
         self._node.after_step = None
         if self._node_process is not None and not isinstance(failure, ClosedError):
             text = f"{self._node.engine.address}: the node has stopped: {failure}"
@@ -518,7 +518,7 @@ class AttachedProcesses:
         self._listener.close()
         name = self._directory / unix.NAME
         with suppress(OSError):  # the next node replaces the socket
-            if os.path.samestat(name.stat(), self._named):  # if not, another node has already replaced it
+            if os.path.samestat(name.stat(), self._named):  # otherwise, the socket belongs to a newer node
                 name.unlink()
         for process in self._processes.values():
             process.connection.close()

@@ -3,9 +3,9 @@
 Rules:
 
 1. A program locks the directory, starts a new interpreter, and passes the lock's file descriptors to it. So only one
-   program can start the node. Only the new process opens SQLite's files: the program might fork, and SQLite does not
-   allow that while its files are open.
-2. The new process inherits only the program's user, limits and environment. It is a daemon with a session of its own,
+   program can start the node. Only the new process opens SQLite's files: the program might fork, and an open SQLite
+   database must not be carried across a fork.
+2. The new process inherits only the program's user, limits and environment. It is a daemon in its own session,
    so signals to the program's process group don't reach it.
 3. The process runs as long as any program is connected. When the last program closes its dict, the process exits. If
    the last program dies instead, the process first waits `GRACE` seconds for another program to connect.
@@ -53,7 +53,7 @@ GRACE = 3.0
 
 LOOK_EVERY = 0.5
 STOP_WITHIN = 45.0
-"""How long the node process waits for its programs to disconnect after a signal to stop, in seconds. This is longer
+"""How long the node process waits for its programs to disconnect after a stop signal, in seconds. This is longer
 than the 30 s that gunicorn gives its workers, and shorter than the 90 s after which systemd kills a service."""
 
 PAUSE = 0.02
@@ -99,9 +99,8 @@ def opener(settings: msg.NodeSettings, codec: Codec) -> Callable[..., OpenNode]:
 
 
 def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]:
-    """Check the network settings, and return the node's `Security` and its `Joiner`. The first is None if the node has
-    no network, and the second is None if the node doesn't join a cluster. Raises `ValueError` or `SecurityError` if the
-    settings are wrong."""
+    """Check the network settings, and return the node's `Security` (None without a network) and its `Joiner` (None
+    unless it joins a cluster). Raises `ValueError` or `SecurityError` if the settings are wrong."""
     address = None if settings.address == NO_NETWORK else settings.address
     tls = None if settings.tls is None else TLS(**settings.tls)
     security = network_of(address, settings.listen, tls, settings.secret, settings.insecure)
@@ -113,7 +112,7 @@ def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]
 
 def locked(path: str | os.PathLike[str]) -> Directory:
     """Lock a directory, so that this process can run the node itself. If a node process holds the lock, ask it to exit.
-    It does so unless programs are using the dict.
+    It keeps running if programs are using the dict.
 
     Raises `StorageError` if the directory can't be locked.
     """
@@ -144,8 +143,8 @@ def taken_over(path: str | os.PathLike[str]) -> Directory:
 
 
 def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tuple[bytes, list[int]]:
-    """Send a message to the process that runs the node. Returns its answer, and the file descriptors that it sends
-    along. Both are empty if there is no such process."""
+    """Send a message to the process that runs the node. Returns its answer and any file descriptors sent with it. Both
+    are empty if there is no such process."""
     if sys.platform != "win32":
         with suppress(OSError), unix.call(Path(path).absolute()) as sock:
             sock.settimeout(GIVE_WAY_WITHIN)
@@ -180,9 +179,8 @@ class NodeStart:
             if sys.platform == "win32":
                 raise NotImplementedError
             python = _python()
-            # Make sure that the descriptor's number is above 2, because the new process replaces its standard streams,
-            # which have the numbers 0 to 2. In a daemon that has closed its own standard streams, a new descriptor
-            # could get one of these numbers.
+            # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
+            # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
             theirs = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
             try:
                 self._first = os.posix_spawn(
@@ -198,7 +196,7 @@ class NodeStart:
             package = Path(__file__).parents[1]
             folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
             path, said = os.fsencode("\0".join(map(str, folders))), msg.encode(settings)
-            # These are raised if the new process has died. `is_over` then raises an error with the reason.
+            # These errors mean that the new process has died. `is_over` will report the reason.
             with suppress(BrokenPipeError, ConnectionResetError):
                 self._channel.ours.sendall(_BEGIN.encode())
                 socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock.descriptors)
@@ -243,8 +241,8 @@ class NodeStart:
 
 
 def bury(pid: int | None) -> None:
-    """Reap a node process that has exited, if it is a child of this process. Normally it is not. But if this process is
-    PID 1 in a container, it has adopted the node process, because PID 1 adopts all orphans."""
+    """Reap a node process that has exited, if it is a child of this process. That happens only if this process adopts
+    orphans, as PID 1 in a container does."""
     if sys.platform == "win32":
         return
     deadline = clock() + PAUSE
@@ -304,7 +302,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         os.dup2(nothing, number)
     if host is not None:
         life.spend(host)
-    os._exit(0)  # without cleanup, because programs that close their dict wait for this exit
+    os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
 
 
 def _open(path: Path, lock: list[int], process: NodeProcess) -> OpenNode:
@@ -347,7 +345,8 @@ class _Life:
         self._stop_by = inf
         self._left: list[socket.socket] = []
         """Connections to programs that are closing their dict. In each of these programs, `close` returns when the
-        connection is closed. That happens when this process exits, or when another program uses the node."""
+        connection is closed. That happens when this process exits, or when another program turns out to be using the
+        node."""
         for number in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"):
             signal.signal(getattr(signal, number), self._stop)
 
@@ -369,7 +368,7 @@ class _Life:
                 self._left.append(sock)
                 until = clock() + (GRACE if message is None else 0.0)
             users = self._process.users()
-            # After a signal to stop, wait only for programs in the same control group. Those in other groups start a
+            # After a stop signal, wait only for programs in the same control group. Those in other groups start a
             # new node process when this one exits.
             if self._stop_by < inf:
                 if clock() >= self._stop_by or _group("self") not in map(_group, users):

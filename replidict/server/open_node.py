@@ -1,4 +1,4 @@
-"""Opens and closes a node, runs its `on_stop` callbacks, and reads its certificates again when they are replaced."""
+"""Opens and closes a node, runs its `on_stop` callbacks, and reloads its certificates when they are replaced."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from replidict.transport.tcp_transport import NoTransport, TcpTransport
 
 # -- stop callbacks ---------------------------------------------------------------------------------------------------
 #
-# Runs the callbacks that the program has passed to `ReplicatedDict.on_stop`, if an error stops the node.
+# When an error stops the node, runs the callbacks registered with `ReplicatedDict.on_stop`.
 
 
 logger = Logger(__name__)
@@ -95,16 +95,17 @@ class StopCallbacks:
 
 # -- regular work -----------------------------------------------------------------------------------------------------
 #
-# What a node does regularly in threads of their own, because the node's thread can't, or must not wait for it.
+# Periodic tasks that run in separate threads, because they could block the node's thread or must run while it is
+# blocked.
 
 
 LOOK_EVERY = 5.0
-"""How often to look for new certificates, in seconds. A new file is not read until it has been unchanged for this long,
-because someone may still be copying it."""
+"""How often to check for new certificates, in seconds. A new file is not read until it has been unchanged for this
+long, because someone may still be copying it."""
 
 LEASES_EVERY = 0.5
-"""How often to look for leases that were not renewed in time, in seconds. The node's thread does this, too, and sooner,
-unless the disk hangs."""
+"""How often to check for leases that were not renewed in time, in seconds. The node's thread normally notices them
+first, unless the disk stalls."""
 
 
 class RegularWork(OwnThread):
@@ -115,7 +116,7 @@ class RegularWork(OwnThread):
         self._function, self._seconds, self._stopping = function, seconds, Latch()
 
     def stop(self) -> None:
-        """Tell the thread to end."""
+        """Tell the thread to exit."""
         self._stopping.set()
 
     def _repeat(self) -> None:
@@ -124,7 +125,7 @@ class RegularWork(OwnThread):
 
 
 def _renew_certificates(address: str, security: Security) -> None:
-    """Read a node's certificates again if their files were replaced. The files may be on a network file system."""
+    """Reload a node's certificates if their files were replaced. The files may be on a network file system."""
     try:
         if security.read_if_replaced():
             logger.info("%s: uses its new certificates for all connections from now on", address)
@@ -134,7 +135,7 @@ def _renew_certificates(address: str, security: Security) -> None:
 
 # -- open node --------------------------------------------------------------------------------------------------------
 #
-# Opens and closes a node with its directory, address and threads, and releases it after a fork.
+# Opens and closes a node with its directory, address and threads, and releases them in a forked child.
 #
 # Rules:
 #
@@ -300,15 +301,15 @@ class OpenNode:
         if own not in members:
             raise removed(own)
         if not (store.members.index or store.log.last_index):
-            members = {own}  # this founder may never have met the others, and they may be in another cluster
+            members = {own}  # the other founders may never have connected, and may be in another cluster
         if join is not None and not joined:
             join.check_joined(directory.path, {store.identity.cluster_id, *old_clusters(store.recovered)}, members)
         return store
 
     def _check_founders(self, founders: list[str]) -> None:
-        """Compare `peers=` with the cluster's members. Normally, a difference is only logged, because `peers=` matters
-        only when the directory is empty, and the members may have changed since then. But if this node founded its
-        cluster alone, the peers can't be members. In that case, this raises `ValueError`."""
+        """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because `peers=` applies
+        only at the first start, and the members may have changed since. But if this node founded its cluster alone, the
+        peers can't be members. In that case, this raises `ValueError`."""
         members = self.node.engine.state.members
         if len(founders) == 1 or {members.named(founder) for founder in founders} == members.all:
             return
@@ -362,8 +363,8 @@ class OpenNode:
             self.close()
 
     def share(self, node_process: NodeProcess | None = None) -> None:
-        """Let other processes of the same user on this machine attach. `node_process` is given if this process does
-        nothing but run the node.
+        """Let other processes of the same user on this machine attach. `node_process` is given only in a process
+        dedicated to running the node.
 
         Raises `ReplidictError` if the socket can't be opened. If the node has stopped, raises the error that stopped
         it.
@@ -387,7 +388,7 @@ class OpenNode:
         self.backups.end(error)
 
     def _let_go(self) -> None:
-        """Release the directory and everything else that the node used. Called when the node's thread ends."""
+        """Release the directory and everything else that the node used. Called when the node's thread exits."""
         self.futures.finish()
         self._waker.close()
         _files.discard(self.directory.file)
@@ -468,7 +469,7 @@ _files_of_parents: set[tuple[int, int] | None] = set()
 
 
 def _inode(file: Path) -> tuple[int, int] | None:
-    """Return the device and inode of a file, by which SQLite identifies it, or None if there is no such file."""
+    """Return a file's device and inode, or None if it doesn't exist. SQLite identifies files by this pair."""
     try:
         found = file.stat()
     except OSError:
@@ -502,7 +503,7 @@ atexit.register(_close_open_hosts)
 
 
 def _network(identity: Identity, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
-    """Return the function with which the engine creates the node's transport."""
+    """Return the factory that the engine calls to create the node's transport."""
     options = settings.options
 
     def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
@@ -524,7 +525,7 @@ def _network(identity: Identity, settings: NodeSettings, security: Security, cle
 
 
 def _let_in(directory: Directory, address: str, listen: str | None, join: Joiner) -> Beginning:
-    for sock in listening(address, listen):  # fail now if this node can't listen where the cluster will connect
+    for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
     return join.join_cluster(directory.new_identity())
 

@@ -44,7 +44,7 @@ from replidict.version import Release
 
 # -- watch streams ----------------------------------------------------------------------------------------------------
 #
-# Sends clients the changes that they watch. Each watch occupies one thread of the `RequestHandler`.
+# Streams changes to watching clients. Each watch occupies one thread of the `RequestHandler`.
 #
 # If the events of one command don't fit in a frame, they are sent in several answers. Only the final one has `last`
 # set.
@@ -62,10 +62,10 @@ Plain = Callable[[bytes, bytes | None], bytes | None]
 def changes_for(
     request: WatchRequest, node: LocalNode, waits: Callable[[], bool], plain: Plain
 ) -> Generator[EventsAnswer]:
-    """Yield the changes that a client watches, until `waits` returns False because the client no longer waits for them.
+    """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
 
-    `plain` re-encodes a value for clients. If only keys that the client doesn't watch have changed, the client gets the
-    current revision without any changes, so that it can continue from there on another node.
+    `plain` re-encodes a value for clients. If only unwatched keys have changed, the client gets just the current
+    revision, so that it can resume from that revision on another node.
     """
     history, woken = node.history, SimpleQueue[None]()
     key = None if request.key is None else frozenset((place(request.key),))
@@ -79,7 +79,7 @@ def changes_for(
         ahead.set()
         woken.put(None)
 
-    if after > node.machine.revision:  # perhaps only because this node is behind the others
+    if after > node.machine.revision:  # this node may just be lagging behind
         confirm(node.reads, lambda: after > node.machine.revision, on_ahead)
     try:
         yield EventsAnswer(request.id, told, True, [])
@@ -125,7 +125,7 @@ def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
 # 1. The node's thread answers status requests itself. Worker threads handle all other requests, and pass their answers
 #    to the node's thread, which sends them.
 # 2. Each kind of request has its own pool of threads, so that slow requests don't delay quick ones. A request that
-#    can't begin within its timeout is refused.
+#    can't start within its timeout is refused.
 # 3. Keys, values and addresses are checked in the same way as the arguments of `ReplicatedDict`.
 # 4. If a client disconnects, its requests end within their timeouts. If the node stops, all requests end.
 
@@ -152,10 +152,10 @@ _REQUESTS = {
     "copies": (msg.BackupRequest, msg.ExportRequest),
     "watches": (msg.WatchRequest,),
 }  # fmt: skip
-"""The requests of each kind, except for `waits`: these are all others, and linearizable reads."""
+"""The request types that each pool handles. All other requests, and all linearizable reads, go to `waits`."""
 
 NO_THREAD = "this node can't start another thread: try again"
-FULL_PAUSE = 0.05  # seconds before trying again to send to a client whose buffer is full
+FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
 PIECE_BYTES = 256 * 1024
 KEYS_BYTES = 64 * 1024
 
@@ -192,7 +192,7 @@ class RequestHandler:
         clients.on_request, clients.on_over = self.hear, self.over
 
     def hear(self, client: int, request: Request) -> None:
-        """Answer a status request at once, or pass any other request to a thread."""
+        """Answer a status request at once. Pass any other request to a worker thread."""
         if isinstance(request, msg.GetStatusRequest):
             self._end(client, msg.StatusAnswer(request.id, self._status()))
         elif not self._put(client, request, clock() + request.timeout):
@@ -217,8 +217,7 @@ class RequestHandler:
         return self._pools[_pool_of(request)].put((client, request.id), partial(self._serve, client, request, deadline))
 
     def close(self) -> None:
-        """Drop the requests that have not begun, and accept no new ones. Requests in progress end when the node has
-        stopped."""
+        """Drop the queued requests, and accept no new ones. Requests in progress end when the node has stopped."""
         for pool in self._pools.values():
             pool.close()
 
@@ -447,8 +446,8 @@ class RequestHandler:
     def _let_in(self, request: msg.JoinRequest, left: float) -> Answer:
         _check_id("node_id", request.node_id)
         member_of(request.address)
-        # Convert the address to lowercase, but don't normalize it any further, because a node of release 0.2.0 doesn't
-        # recognize its own address in another spelling.
+        # Only lowercase the address. A node of release 0.2.0 would not recognize its own address if it were normalized
+        # any further.
         address = request.address.lower()
         release = Release(request.level, printable(request.version))
         known = self._node.engine.state.members.named(address)
@@ -496,7 +495,7 @@ def size_of(entry: msg.EncodedEntry) -> int:
 
 
 def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:
-    """Split the entries that answer a request into parts. `size` returns the size of an entry in bytes. A part is
+    """Split the entries of an answer into parts. `size` returns the size of an entry in bytes. A part is
     complete as soon as its total size is at least `most` bytes."""
     part: list[T] = []
     total = 0

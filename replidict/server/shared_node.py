@@ -52,19 +52,19 @@ from replidict.version import THIS
 #
 # Rules:
 #
-# 1. If no process is running the node, a request waits until one does, or until its timeout expires. If the connection
-#    is lost, only `members` sends its request again.
-# 2. If the connection is lost before a change of the members is answered, `OutcomeUnknown` is raised.
-# 3. No call waits for ever for a host that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
-#    provided that the host keeps sending its status. A working host does so once a second.
+# 1. If there is no host, a request waits for one until its timeout expires. If the connection is lost, only `members`
+#    retries its request.
+# 2. If the connection is lost before a membership change is answered, `OutcomeUnknown` is raised.
+# 3. No call blocks forever on a host that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
+#    provided that the host keeps sending its status. A healthy host sends it once a second.
 
 
 GRACE = 2.0
-"""How much longer to wait for the answer to a request after the request's own timeout has expired, in seconds."""
+"""Extra time to wait for an answer after the request's timeout has expired, in seconds."""
 
 
 class AttachedAdmin:
-    """Changes members and makes backups for one attached process. Any thread except a node's may call the methods."""
+    """Changes members and makes backups for one attached process. Must not be called from a node's thread."""
 
     def __init__(self, node: AttachedCopy, patience: float) -> None:
         """`patience` is the timeout for requests that have none of their own, in seconds."""
@@ -160,17 +160,16 @@ class AttachedAdmin:
 
 
 TRY_AGAIN = 0.5
-"""If the node process could not be started, try again after this many seconds. After a disk error, the program does not
-try again."""
+"""If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
 
 LOOK_AGAIN = 0.1
-"""If the running node has refused this program for now, or has other options, connect again after this many seconds."""
+"""Seconds before reconnecting if the node has temporarily refused this program or runs with different options."""
 
 LEAVE_WITHIN = 3.0
 """How long `close` waits until the node process has released the directory, in seconds."""
 
 USED_UP = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
-"""The `errno` values for a lack of resources. Such an error may be temporary."""
+"""The `errno` values for resource exhaustion, which may be temporary."""
 
 
 class SharedNode:
@@ -187,8 +186,8 @@ class SharedNode:
         """Connect to the node process, or start it with these settings. If `settings` is None, wait until another
         program has started it.
 
-        Raises `ValueError` if the node runs with other settings, or `ReplidictError` if no node process answers within
-        `patience` seconds. If the node process can't open the node, raises the error that it reports.
+        Raises `ValueError` if the node runs with different settings, or `ReplidictError` if no node process answers
+        within `patience` seconds. If the node process can't open the node, raises the error that it reports.
         """
         self.path = absolute(path)
         self.stop_callbacks = StopCallbacks()
@@ -215,7 +214,7 @@ class SharedNode:
         self._waker: Waker | None = None
         self._ticker: Ticker | None = None
         self._log_writer = LogWriter()
-        self._to_start = {"thread": True}  # one caller pops this item, and starts the thread or prevents its start
+        self._to_start = {"thread": True}  # popped once: by `_start` to start the thread, or by `close` to prevent that
         self.futures = Futures(self._node, f"{OWN_THREADS}futures")
         self.cluster = self.backups = AttachedAdmin(self._node, self._patience)
 
@@ -255,11 +254,11 @@ class SharedNode:
         return self._node.not_shown(self._patience)
 
     def _check(self, said: msg.FromHost) -> ValueError | ReplidictError | None:
-        """Check the node's address and options. If the options differ from this program's, or too many processes have
-        the dict open, return the error instead of raising it, so that the caller can try again: after a server has
-        reloaded its program, the old workers may keep the old node running for a moment.
+        """Check the node's address and options. Errors that the caller should retry are returned, not raised:
+        mismatched options, and too many processes having the dict open. Both can be temporary, because after a server
+        reload, the old workers may keep the old node running for a moment.
 
-        Raises `ValueError` if the node has another address or is in another cluster, or `StorageError` if it refuses
+        Raises `ValueError` if the node has a different address or cluster, and `StorageError` if it refuses
         this program.
         """
         if isinstance(said, msg.AttachRefused):
@@ -280,7 +279,7 @@ class SharedNode:
             options = wanted.options if said.settings is None else said.settings.options
             for name, ours in vars(wanted.options).items():
                 theirs = getattr(options, name)
-                if ours == theirs or name.startswith("history_"):  # each program keeps a history of its own
+                if ours == theirs or name.startswith("history_"):  # each program keeps its own history
                     continue
                 why = (
                     f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
@@ -293,9 +292,9 @@ class SharedNode:
         return None
 
     def _learn(self, said: msg.Attached) -> None:
-        """Remember the settings of the node process, so that this program can start another one when that process has
-        ended. `replidict serve` doesn't send its settings. So if `replidict serve` runs the node, a program that was
-        not given the node's `address=` can't start the node later."""
+        """Remember the node process's settings, so that this program can restart that process if it exits.
+        `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
+        program was given the node's `address=`."""
         if self._attach_only:
             return
         if said.settings is not None:
@@ -304,8 +303,8 @@ class SharedNode:
             self._settings = None
 
     def _find(self, seconds: float = 0.0) -> socket.socket | None:
-        """Return a connection to the node process, or None if it is not running yet. In that case, try to start it. If
-        it is already starting, or can't be started now, wait up to `seconds` before returning.
+        """Return a connection to the node process, or None if it is not running yet. In that case, try to start the
+        process. If it is already starting or can't be started now, wait up to `seconds` before returning.
 
         If the node process could not open the node, raises the error that it reported.
         """
@@ -320,7 +319,7 @@ class SharedNode:
             sock = None
         starting = self._starting
         if sock is not None:
-            if starting is not None:  # the process that we started is now listening, or another one was faster
+            if starting is not None:  # our node process is now listening, or another one won the race
                 self._starting = None
                 starting.close()
         elif starting is None:
@@ -336,8 +335,8 @@ class SharedNode:
         return sock
 
     def _start_node(self) -> bool:
-        """Start the node process, unless another process has locked the directory, this program doesn't know the node's
-        settings, or the last attempt failed a moment ago. Returns whether it was started."""
+        """Try to start the node process, and return whether it was started. It is not started if the directory is
+        locked, the node's settings are unknown, or the last attempt has just failed."""
         if self._settings is None or clock() < self._start_at:
             return False
         bury(self._node_pid)
@@ -413,7 +412,7 @@ class SharedNode:
             raise ReplidictError(f"{self.path}: no thread can be started: {error}") from error
 
     def _let_go(self) -> None:
-        """Release what the thread used. Called when the thread ends."""
+        """Release what the thread used. Called when the thread exits."""
         self.futures.finish()
         if self._waker is not None:
             self._waker.close()

@@ -5,12 +5,11 @@ cluster. The notifier runs on the founder of the new cluster.
 
 Rules:
 
-1. The notifier keeps trying to connect to each old member's address, unless a member of the new cluster has this
-   address. So when an old node is started, the notifier finds it in less than an election timeout, before the node can
-   have a leader.
-2. The notifier connects as a client. If the node at the address belongs to neither cluster, or refuses the connection,
-   it is left alone. The notifier looks again later, because an old member may come back to this address. It does so
-   less and less often, because the node there may log each attempt.
+1. The notifier polls each old member's address, unless a member of the new cluster now uses it. So an old node that
+   restarts is found within an election timeout, before a leader can be elected.
+2. The notifier connects as a client. It ignores a node that belongs to neither cluster or rejects the connection, but
+   retries later, because an old member may return to that address. Retries use increasing backoff, because the node
+   there may log each attempt.
 3. The request to stop is repeated for as long as the old node runs, because each request keeps that node out of
    elections only for a while. A line is logged only if it differs from the previous one about the same address, and at
    most a few lines are logged per minute.
@@ -32,7 +31,7 @@ from replidict.storage import schema
 from replidict.threads import OWN_THREADS, Latch, OwnThread
 
 LOOK_EVERY = 0.4  # time between attempts to connect, as a fraction of the election timeout
-LOOK_AGAIN_AFTER = 5.0, 600.0  # seconds until the next attempt after a node was left alone, at first and at most
+LOOK_AGAIN_AFTER = 5.0, 600.0  # initial and maximum backoff after a node was ignored (rule 2), in seconds
 TELL_EVERY = 0.5  # seconds between requests to an old member
 CALL_SECONDS = 2.0
 REQUEST_SECONDS = 1.0
@@ -44,7 +43,7 @@ class SupersedeNotifier(OwnThread):
     """The thread that looks for a member of an old cluster at one address."""
 
     def __init__(self, node: RaftNode, security: Security, place: str, old: dict[str, schema.Recovered]) -> None:
-        """`old` has the recovery of each old cluster, by the cluster's id."""
+        """`old` maps the id of each old cluster to the record of its recovery."""
         super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {place}")
         self._node, self._security, self._place, self._old = node, security, place, old
         self._stopping = Latch()
@@ -98,7 +97,7 @@ class SupersedeNotifier(OwnThread):
             self._stopping.wait(TELL_EVERY)
 
     def _log(self, level: int, text: str) -> None:
-        """Log a text about the address, unless it is the same as the last one (rule 3)."""
+        """Log a message about the address, unless it repeats the previous message (rule 3)."""
         if self._said != text:
             self._said = text
             about = f"who was at {self._place} before the quorum was lost"
@@ -108,8 +107,8 @@ class SupersedeNotifier(OwnThread):
 def supersede_notifiers(
     node: RaftNode, security: Security, recovered: schema.Recovered | None
 ) -> list[SupersedeNotifier]:
-    """Return a notifier for each address that members of the old clusters had. `recovered` is how this node's cluster
-    was recovered, or None if it was not."""
+    """Return a notifier for each address that members of the old clusters had. `recovered` describes the recovery of
+    this node's cluster, or is None if there was none."""
     old = schema.old_clusters(recovered)
     for cluster_id in old:
         security.stretch(cluster_id)  # takes 0.1 s, so derive and cache the key now

@@ -64,8 +64,8 @@ def reserve(address: str) -> socket.socket:
 #
 # The nodes are opened through the public API. Faults use these hooks: `TcpTransport.cut` for partitions,
 # `Proposals.intercept` for failed writes, `LocalNode.wait` and `LocalNode.clock` for the timeouts of calls,
-# `HeldLeases.elapse` for leases, and `close(farewell=False)` for a killed process. Raft's timers don't use the clock
-# that a test can advance, because the leader would step down whenever a test advanced it.
+# `HeldLeases.elapse` for leases, and `close(farewell=False)` for a killed process. Raft's timers don't use the test
+# clock, because advancing it would make the leader step down.
 
 
 Dict = ReplicatedDict[Any, Any]
@@ -97,8 +97,8 @@ class Cluster:
     """Several nodes in this process, each a `ReplicatedDict` with its own directory and address.
 
     The nodes run inside the `with` block. `cluster[i]` is the dict of node `i`. After `restart(i)`, it is a new dict.
-    Each method that changes the nodes or the network waits for its effects: the nodes that form a majority have agreed
-    on a leader and have applied all writes, and the others have noticed that they have no leader.
+    Each method that changes the nodes or the network waits until the cluster has settled: the majority has agreed on a
+    leader and applied all writes, and the remaining nodes have noticed that they have no leader.
 
     Args:
         n: The number of nodes.
@@ -129,7 +129,7 @@ class Cluster:
         self._groups: tuple[frozenset[int], ...] = (frozenset(range(n)),)
         self._end = ExitStack()
         self.clock = Clock(self._elapse)
-        """The clock that determines when keys and leases expire and when calls time out. A test can advance it."""
+        """The clock for key and lease expiry and for call timeouts. A test can advance it."""
 
     # -- start and end ------------------------------------------------------------------------------------------------
 
@@ -372,8 +372,8 @@ class Cluster:
         return 2 * len(group) > len(self)
 
     def _leaders(self, group: list[int]) -> list[int]:
-        """Return a list with the leader of a group if all its nodes are connected to each other and follow the same
-        leader. Otherwise return an empty list."""
+        """Return `[leader]` if all nodes of the group are connected to each other and follow the same leader. Otherwise
+        return an empty list."""
         statuses = {i: self._dicts[i].status() for i in group}
         addresses = {status.address for status in statuses.values()}
         leading = [i for i, status in statuses.items() if status.is_leader]
@@ -395,8 +395,8 @@ class Cluster:
             self._until(partial(self._is_settled, group), f"nodes {group} {what}")
 
     def _until(self, condition: Callable[[], Found], what: str) -> Found:
-        """Wait until `condition` returns something true, and return that. Raises `TimeoutError` if that takes more than
-        `PATIENCE` seconds. `what` describes the condition in the error's message."""
+        """Wait until `condition` returns a truthy value, and return it. Raises `TimeoutError` if that takes more than
+        `PATIENCE` seconds. `what` describes the condition in the error message."""
         deadline = clock() + PATIENCE
         while not (found := condition()):
             if clock() >= deadline:

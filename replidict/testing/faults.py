@@ -42,7 +42,7 @@ def fail_next(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], error: Failure,
     Args:
         d: The dict. Other dicts of the cluster are not affected.
         error: The error that the write raises: `NotCommitted`, `OutcomeUnknown`, or an instance of one of them.
-        applied: Whether the write is applied although it raises the error. Allowed only with `OutcomeUnknown`.
+        applied: Whether the write is applied despite raising the error. Allowed only with `OutcomeUnknown`.
 
     Raises:
         ValueError: `error` is not one of the errors listed above, or `applied` is True with `NotCommitted`.
@@ -85,8 +85,8 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
 
 
 def _apply(proposals: Proposals, write: Write, failure: ReplidictError) -> None:
-    """Submit the operation of a write. Once it is applied, the write raises `failure` or, if the operation failed, the
-    operation's own error."""
+    """Submit the operation of a write. Once it is applied, the write raises `failure`. If the operation itself fails,
+    its error is raised instead."""
     write.sent = True
     really = Write(write.operation, write.size, lambda: _answer(write, really.error or failure))
     proposals.submit(really)
@@ -144,15 +144,15 @@ class Clock:
         self._ahead = 0.0
 
     def time(self) -> float:
-        """Return the value of the monotonic clock, plus the seconds by which this clock was advanced."""
+        """Return the value of the monotonic clock, plus the total time skipped by `advance`."""
         return clock() + self._ahead
 
     def advance(self, seconds: float) -> None:
         """Move the clock forward, without waiting for the time to pass.
 
-        A key, lease or lock expires if its ttl ends in the skipped time, and a waiting call times out if its timeout
-        ends in the skipped time. Leases are not renewed in the skipped time, so a lease whose ttl is shorter than
-        `seconds` is lost. Heartbeats and elections do not use this clock, so the leader stays the leader.
+        Keys, leases and locks expire, and waiting calls time out, if their deadlines fall within the skipped time.
+        Leases are not renewed during that time, so a lease whose ttl is shorter than `seconds` is lost. Heartbeats and
+        elections do not use this clock, so the leader stays the leader.
 
         The call returns once every running node that can reach a majority has applied the change. A paused node catches
         up when it is resumed, and a stopped node catches up after its restart.
@@ -186,12 +186,12 @@ class Clock:
 
 
 def have_passed(node: RaftNode, milliseconds: int) -> None:
-    """Advance this node's view of the cluster's clock to `milliseconds`, unless it is already later. Runs in the node's
-    thread."""
+    """Advance this node's view of the cluster's clock to `milliseconds`, unless it is already past that. Runs in the
+    node's thread."""
     node.cluster_clock.set_from_leader(max(milliseconds, node.cluster_clock.now()))
 
 
 def nothing_is_due(node: RaftNode) -> bool:
-    """Whether everything that has expired has been removed from this node's copy. Runs in the node's thread."""
+    """Whether this node's copy has no expired items left to remove. Runs in the node's thread."""
     deadline = node.machine.coordination.clock.next_deadline
     return deadline is None or deadline > node.cluster_clock.now()

@@ -82,7 +82,7 @@ class Trace:
         self._shows_messages = shows_messages
 
     def note(self, who: str, what: str, detail: object = "") -> None:
-        """Add an event. Don't change `detail` afterwards, because `lines` converts it to text later."""
+        """Add an event. Don't mutate `detail` afterwards, because `lines` converts it to text later."""
         now = self._loop.now
         self._hash.update(b"%b %b %b %b\n" % (_pack_time(now), who.encode(), what.encode(), str(detail).encode()))
         self._lines.append((now, who, what, detail))

@@ -1,4 +1,4 @@
-"""`Machine`: a simulated machine with a clock, a disk and a process that runs a node. `World`: all of them."""
+"""`Machine`: a simulated machine with a clock, a disk and a process that runs a node. `World`: all machines."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from replidict.version import THIS
 
 # -- disk -------------------------------------------------------------------------------------------------------------
 #
-# `Disk`: a SQLite database in memory, which is kept when the node closes its connection or crashes.
+# `Disk`: an in-memory SQLite database that survives when the node closes its connection or crashes.
 #
 # The node uses it in place of a database file. After a crash, only committed transactions remain, as on a real disk
-# that loses all data that was not synced.
+# that loses unsynced data.
 
 
 class Crash(BaseException):
@@ -53,7 +53,7 @@ def _template() -> sqlite3.Connection:
 
 
 def lay_out(connection: sqlite3.Connection) -> None:
-    """Create the same tables as `schema.create`, but faster, and with a fixed time in the table of migrations."""
+    """Create the same tables as `schema.create`, but faster, and with a fixed timestamp in the migrations table."""
     _template().backup(connection)
 
 
@@ -172,11 +172,11 @@ class SimulatedNode(RaftNode):
 #
 # Rules:
 #
-# 1. Each machine has a clock with its own speed and offset, and the node uses only this clock. The clock continues
-#    while the process is not running, and gets a new offset after a power failure.
+# 1. Each machine has a clock with its own speed and offset, and the node uses only this clock. The clock keeps running
+#    while the process is down, and gets a new offset after a power failure.
 # 2. A step runs as one event, but has a simulated duration, `lag`. Messages that the node sends after a commit are
 #    delayed by the time that the commit took, and the next step starts only after this one has ended.
-# 3. A crash can happen at any time, even during an SQL statement. Only the disk remains.
+# 3. A crash can happen at any time, even during an SQL statement. Only the data on the disk survives.
 # 4. A node that is no longer a member stops with `RemovedError`, either while it is running or when it is next started.
 #    The tests check that no member stops with this error.
 
@@ -196,7 +196,7 @@ class Observer:
     """Receives notifications about the machines. Tests override the methods that they need."""
 
     def founded(self, identities: Mapping[str, str]) -> None:
-        """The cluster was founded. `identities` contains the node ids by address."""
+        """The cluster was founded. `identities` maps addresses to node ids."""
 
     def started(self, machine: Machine) -> None:
         """A node has loaded its data from the disk."""
@@ -256,7 +256,7 @@ class Machine:
         self._hits = 0  # `disk.hits` when the node was started
         self._idle_steps = 0
         self._store: Store | None = None
-        # for each change of the clock's speed: the true time, the time that the clock showed, and the new speed
+        # one entry per change of the clock's speed: (true time, clock reading, new speed)
         self._clock = [(0.0, self.rng.uniform(10.0, 10_000.0), 1.0)]
 
     def _new_disk(self, beginning: Beginning) -> Disk:
@@ -285,14 +285,14 @@ class Machine:
         return showed + (self.time - since) * rate
 
     def true_time(self, shown: float) -> float:
-        """Return the true time at which the machine's clock shows the time `shown`."""
+        """Return the true time at which the machine's clock reads `shown`."""
         for since, showed, rate in reversed(self._clock):
             if shown >= showed:
                 return since + (shown - showed) / rate
         return self._clock[0][0] - (self._clock[0][1] - shown)
 
     def _reboot(self) -> None:
-        """Restart the clock with a new offset, because the machine had no power."""
+        """Restart the clock with a new offset, after a power failure."""
         self._clock = [(self.cluster.loop.now, self.rng.uniform(1.0, 100.0), self._clock[-1][2])]
 
     def set_rate(self, rate: float) -> None:
@@ -355,7 +355,7 @@ class Machine:
             self.crash()
             return
         finally:
-            self._busy_until += self.lag  # the first step must not run before the start has ended
+            self._busy_until += self.lag  # the first step must not run until startup has finished
             self.lag = 0.0
         assert self.transport is not None
         cluster.network.started(self.transport)
@@ -399,7 +399,7 @@ class Machine:
         node.store._db.close()
 
     def stop(self, failure: ReplidictError) -> None:
-        """Stop the node because of the error `failure`, in the same way as a real node stops itself."""
+        """Stop the node with the error `failure`, as a real node would stop itself."""
         node = self._gone(silently=False)
         if node is None:
             return
@@ -439,13 +439,13 @@ class Machine:
         return node
 
     def pause(self) -> None:
-        """Pause the process, as SIGSTOP does. The clock continues."""
+        """Pause the process, as SIGSTOP does. The clock keeps running."""
         if self.node is not None:
             self.paused = True
             self.cluster.trace.note(self.address, "pause")
 
     def resume(self) -> None:
-        """Continue a paused process, as SIGCONT does."""
+        """Resume a paused process, as SIGCONT does."""
         if self.paused:
             self.paused = False
             self.cluster.trace.note(self.address, "resume")
@@ -485,7 +485,7 @@ class Machine:
         if self._inbox:
             self._schedule_at(now)
         elif (due := self.node.idle_until()) == float("-inf"):
-            # A node that always requests its next step immediately must not keep the simulated time from advancing.
+            # A node that always requests its next step immediately must not freeze simulated time.
             pause = 0.0 if self._idle_steps < SPIN else min(0.01, 0.0005 * (self._idle_steps - SPIN))
             self.cluster.counters["spins"] += self._idle_steps == SPIN
             self._schedule_at(now + pause)

@@ -25,14 +25,13 @@ from replidict.version import Release
 # Rules:
 #
 # 1. There is at most one connection between two nodes. Its messages arrive in order and only once, each after a delay.
-# 2. The node with the greater address connects to the other one. If that does not happen for a long time, the other
-#    node connects (see `transport.dialing`). The called node checks the caller's identity, and then the caller checks
-#    the called node's. Either node closes the connection if the identity is wrong. If the caller is not a member, the
-#    called node sends it the list of members, accepts nothing but a list of members in return, and closes the
-#    connection.
+# 2. The node with the greater address dials. If it fails to do so for a long time, its peer dials instead (see
+#    `transport.dialing`). Each node checks the other's identity, the called node first. Either node closes the
+#    connection if the identity is wrong. If the caller is not a member, the called node sends it the list of members,
+#    accepts nothing but a list of members in return, and closes the connection.
 # 3. A connection that is cut loses the most recent messages in each direction. Each end notices this only after a
-#    delay, and loses the messages that it sends until then. If one end reconnects before the other has noticed, the
-#    other is notified of the disconnection and of the new connection at the same time.
+#    delay, and loses the messages that it sends until then. If a node reconnects before its peer has noticed the cut,
+#    the peer learns of the disconnection and the new connection at the same time.
 # 4. Messages in a blocked direction are delayed, not lost, because TCP retransmits them. They arrive when the direction
 #    is unblocked, unless the receiver has dropped the connection in the meantime.
 # 5. When a process ends, its operating system closes its connections and refuses new ones. A machine without power does
@@ -46,7 +45,8 @@ SILENCE_TIMEOUT = HANDSHAKE_TIMEOUT = 2.0
 a node drops the connection."""
 
 MOST_MESSAGES = 300_000
-"""The maximum number of messages in a run, thirty times the usual number. More are reported as a message storm."""
+"""The maximum number of messages in a run, thirty times the usual number. Exceeding it is reported as a message
+storm."""
 
 
 class SimulatedHello(NamedTuple):
@@ -106,7 +106,7 @@ class End(Protocol):
 
 Kind = Literal["call", "answer", "farewell", "open", "message", "closed", "lost", "refused"]
 Event = tuple[Kind, SimulatedConnection, bytes]
-"""A network event: its kind, its connection and its data, which is an encoded message or empty."""
+"""A network event: (kind, connection, data). The data is either empty or an encoded message."""
 
 
 class Network:
@@ -142,7 +142,7 @@ class Network:
             self.call(transport.address, other, self.rng.uniform(0.001, 0.1))
 
     def call(self, caller: str, called: str, delay: float) -> None:
-        """Let one node connect to another after `delay` seconds, if it still wants to by then."""
+        """Schedule a connection attempt in `delay` seconds. It is skipped if it is no longer needed by then."""
         if caller not in self._transports:
             return
         if caller < called:
@@ -177,8 +177,8 @@ class Network:
         self._calls[caller, called] = self.loop.after(delay, partial(self._call, caller, called))
 
     def probe(self, connection: SimulatedConnection, caller: str, rounds: int = ROUNDS) -> None:
-        """Check whether a process that has closed its connection to `caller` still exists. If it does not, `caller`
-        gets the event "refused". If it does, the check is repeated later. There are at most `rounds` checks."""
+        """Check whether a process that has closed its connection to `caller` still exists. If the process is gone,
+        `caller` gets a "refused" event. Otherwise the check is repeated later, up to `rounds` checks in total."""
         called = connection.other(caller)
         delay = self._delay(caller, called) + self._delay(called, caller)
         self.loop.after(delay, partial(self._probe, connection, caller, self._transports.get(caller), rounds - 1))
@@ -227,7 +227,7 @@ class Network:
                 self.cut(connection, slowly=silently)
 
     def cut(self, connection: SimulatedConnection, *, slowly: bool = False) -> None:
-        """Cut a connection. Each end notices it soon or, with `slowly`, only after a timeout."""
+        """Cut a connection. Both ends notice quickly, or only after a timeout if `slowly` is set."""
         if connection.cut:
             return
         connection.cut = True
@@ -268,7 +268,7 @@ class Network:
     # -- partitions -------------------------------------------------------------------------------------------------
 
     def block(self, directions: Iterable[tuple[str, str]], *, give_up: bool = True) -> None:
-        """Hold back all messages in these directions. A direction is a pair of the sender's and the receiver's address.
+        """Hold back all messages in these directions. A direction is a (sender, receiver) pair of addresses.
         With `give_up`, the receivers close their connections after a timeout."""
         for direction in directions:
             self.blocked[direction] += 1
@@ -411,8 +411,7 @@ class SimulatedTransport(Transport):
             self._onNodeDisconnected(node)
 
     def post(self, address: str, message: Message) -> bool:
-        """Send a message to a peer. Returns False if there is no connection, or if too much data is already on its
-        way."""
+        """Send a message to a peer. Returns False if there is no connection, or if too much data is in flight."""
         connection = self._live.get(address)
         if connection is None:
             return False
@@ -499,7 +498,7 @@ class SimulatedTransport(Transport):
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True
         if node.id in self._live:
-            self._network.cut(self._live[node.id])  # it is replaced, and its other end must notice that
+            self._network.cut(self._live[node.id])  # the peer must notice that the old connection is gone
             self._onNodeDisconnected(node)
         self._live[node.id] = connection
         self._onNodeConnected(node)

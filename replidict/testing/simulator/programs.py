@@ -68,7 +68,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     @override
     def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
         """Do nothing, because the copy is always recent enough: `ProgramDict` waits before it reads this dict, and
-        `simulate` calls `check` only when all nodes have applied the same entries."""
+        `simulate` calls `check` only after all nodes have applied the same entries."""
 
     @override
     def __repr__(self) -> str:
@@ -99,7 +99,7 @@ class _NotedCalls(Calls):
 
 
 def _described(operation: Any) -> str:
-    """Return the type of an operation and its key as text."""
+    """Return an operation's type and key as text."""
     while isinstance(operation, cmd.Expiring | cmd.Fenced):
         operation = operation.operation
     key = getattr(operation, "key", None)
@@ -133,12 +133,12 @@ class ProgramDict(AsyncDict[Any, Any]):
 #
 # 1. All callbacks that are ready run at the same simulated time. So a run does not depend on the number of loop
 #    iterations that asyncio needs, which differs between releases of Python.
-# 2. While the machine is paused, no callback runs. When the process ends, its coroutines are closed. If they schedule
-#    callbacks while they are being closed, these are ignored.
-# 3. The loop keeps a task only until it is done. So a failed task that nobody refers to is deleted at once, and asyncio
-#    then reports its error to `call_exception_handler`.
-# 4. A program may refer to a failed task until the run ends, and asyncio then reports nothing. So the loop itself
-#    reports a failed assertion, unless another coroutine gets the task's error at the same simulated time.
+# 2. While the machine is paused, no callback runs. When the process ends, its coroutines are closed. Any callbacks that
+#    they schedule while closing are ignored.
+# 3. The loop keeps a task only until it is done. So a failed task with no other references is freed at once, and
+#    asyncio then reports its error to `call_exception_handler`.
+# 4. If a program keeps a reference to a failed task, asyncio never reports the error. So the loop reports failed
+#    assertions itself, unless another coroutine retrieves the exception before simulated time advances.
 
 
 MOST_AT_ONCE = 100_000
@@ -163,13 +163,13 @@ class ProgramLoop(AbstractEventLoop):
         self.over = True
         self._ready.clear()
         outer = asyncio._get_running_loop()
-        asyncio._set_running_loop(None)  # so that a coroutine that tries to wait in a `finally` block gets an error
+        asyncio._set_running_loop(None)  # makes a coroutine fail if it tries to wait in a `finally` block
         try:
             for task in self._tasks:
                 if not task.done():
                     coroutine: Any = task.get_coro()
                     with suppress(BaseException):  # the process has ended, so nobody handles its errors
-                        coroutine.close()  # runs its `finally` blocks now, and not at an unpredictable time
+                        coroutine.close()  # runs its `finally` blocks now rather than at an unpredictable time
         finally:
             asyncio._set_running_loop(outer)
         self._tasks.clear()
@@ -252,12 +252,11 @@ class ProgramLoop(AbstractEventLoop):
 
     def _finished(self, task: Task[Any]) -> None:
         self._tasks.remove(task)  # rule 3
-        if task._log_traceback:  # nobody has got its error yet
+        if task._log_traceback:  # its exception has not been retrieved yet
             self._world.after(0.0, partial(self._report_assertion, task))
 
     def _report_assertion(self, task: Task[Any]) -> None:
-        """Report the error of a failed task if nobody has got it yet, and it is a failed assertion or a group with one
-        (rule 4)."""
+        """Report a task's unretrieved exception if it is an `AssertionError` or a group that contains one (rule 4)."""
         error = task._exception if task._log_traceback else None
         if error is not None and BaseExceptionGroup("", [error]).subgroup(AssertionError) is not None:
             self._on_error(error)
@@ -369,7 +368,7 @@ class Program:
 
     def _judge(self, error: BaseException) -> bool:
         """Make the simulation fail, unless the error is a `ReplidictError`, a `TimeoutError` or a group of these.
-        Returns whether it fails."""
+        Returns True if the error fails the simulation."""
         if BaseExceptionGroup("", [error]).split((ReplidictError, TimeoutError))[1] is None:
             return False
         self.error = self.error or error

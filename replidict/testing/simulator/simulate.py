@@ -146,7 +146,7 @@ class Nemesis:
     def _block(self, directions: list[tuple[str, str]]) -> bool:
         network = self._cluster.network
         network.block(directions)
-        # The block often lasts longer than `SILENCE_TIMEOUT`, so that the nodes drop their connections.
+        # Often block for longer than `SILENCE_TIMEOUT`, so that the nodes drop their connections.
         self._later(partial(network.unblock, directions), 1 + SILENCE_TIMEOUT * self._rng.random())
         return True
 
@@ -302,7 +302,7 @@ def simulate(
     _check_arguments(workload, nodes, seconds, faults)
     with _quiet(), ExitStack() as end:
         if gc.isenabled():
-            # The collector would free a `Held`, and so release its lock, at a time that differs from run to run.
+            # Collecting a `Held` releases its lock, and the timing of garbage collection varies between runs.
             gc.disable()
             end.callback(gc.enable)
         directory = Path(end.enter_context(tempfile.TemporaryDirectory(prefix="replidict-")))
@@ -408,7 +408,7 @@ class _Run:
                 self._go_on(FINISHING, task.done)
                 if not task.done():
                     self._fail(f"check has not ended within {FINISHING:g} s")
-                self._go_on(0.0, lambda: False)  # tasks that failed at the same moment report it now
+                self._go_on(0.0, lambda: False)  # let tasks that failed at the same moment report their errors
                 result = task.result()
             else:
                 result = check([face.sync for face in faces])
