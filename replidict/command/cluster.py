@@ -1,4 +1,4 @@
-"""Commands for running clusters: `status`, `members`, `add`, `remove`, `transfer`, `locks`, `break-lock`, `bench`."""
+"""Commands for a live cluster: `status`, `members`, `add`, `remove`, `transfer`, `locks`, `break-lock`, `bench`."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
     """
     client.request(lambda i, t: msg.TransferRequest(i, t, address), msg.DoneAnswer)
     leader = address
-    with suppress(ReplidictError):  # leadership was transferred, even if the node can't say anything more
+    with suppress(ReplidictError):  # the transfer has succeeded even if this status request fails
         leader = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader or address
     print_result(as_json, {"done": True, "leader": leader}, f"{leader or 'Another voter'} leads now.")
 
@@ -248,7 +248,7 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     over = threading.Event()
 
     def run(client: Client, number: int, operation: str, until: float) -> list[float]:
-        """Repeat an operation until it is time to stop, and return how long each took, in seconds."""
+        """Repeat an operation until the deadline, and return the duration of each call, in seconds."""
         keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
         took: list[float] = []
         while (before := time.perf_counter()) < until and not over.is_set():

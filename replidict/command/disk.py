@@ -78,7 +78,7 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.Take: "pop {key}",
     cmd.TakeJob: "take a job of {prefix} for request {request}",
 }
-"""Describes each operation with the names of its fields."""
+"""A format string for each operation. The placeholders are the operation's fields."""
 
 
 def described(command: bytes) -> str:
@@ -261,7 +261,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
 
 # -- recover ----------------------------------------------------------------------------------------------------------
 #
-# `replidict recover`: founds a new cluster from the surviving nodes of one that has lost its majority.
+# `replidict recover`: founds a new cluster from the surviving nodes after a majority has been lost.
 
 
 @click.command()
@@ -404,11 +404,11 @@ def _receive(client: Client, temporary: Path) -> Snapshot:
     """Receive a backup from the node into a temporary file, then sync and check the file."""
     with open(temporary, "xb", opener=private) as opened, progress("Backup") as show:
         for piece in client.stream(msg.BackupRequest, msg.PieceAnswer):
-            # This may be the node's own disk. Leave twice the reserve, so that the node can still store values.
+            # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
             spare_reserve(temporary.parent, piece.total_bytes - opened.tell() + RESERVE)
             opened.write(piece.data)
             show(opened.tell() / piece.total_bytes)
-    # Ask now: the node disconnects idle clients, and checking a large file takes long.
+    # Query the node first: it disconnects idle clients, and checking a large file is slow.
     hint_without_leader(client, "the backup may lack the newest writes")
     sync(temporary)
     return check(temporary)

@@ -111,10 +111,10 @@ def set_value(
         raise click.UsageError("standard input is closed: give VALUE")
     given = read(value, literal) if value is not None else from_input(_read_input(), literal)
     data = encode(given)
-    # Connect only now: a node disconnects idle clients, and standard input may have taken long.
+    # Connect only now: a node disconnects idle clients, and reading standard input may take a while.
     with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB and client.level >= msg.GetLimitsRequest.since:
-            # Ask for the limits first, because a node disconnects a client that sends far too much.
+            # Ask for the limits first, because a node disconnects a client that far exceeds them.
             check_sizes(name, data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer))
 
         def request(id: int, timeout: float) -> msg.Request:
@@ -140,8 +140,8 @@ def set_value(
 
 
 def _read_input() -> bytes:
-    """Read standard input. Raises `Failure` if it is a pipe without any data, because the command at the other end has
-    probably failed."""
+    """Read standard input. Raises `Failure` if it is an empty pipe, because the upstream command has probably
+    failed."""
     given = sys.stdin.buffer.read()
     if not given:
         with suppress(OSError):  # raised if standard input has no file descriptor
@@ -175,8 +175,8 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
 
 
 def _member(name: str, data: bytes) -> dict[str, object]:
-    """Return a stored key or value as a member of a JSON object. If that is impossible, the member is null, and another
-    one, `unshown`, gives the reason."""
+    """Return `{name: value}` for JSON output. If the stored data can't be shown as JSON, the value is null, and an
+    extra member `unshown` gives the reason."""
     try:
         return {name: for_scripts(decode(data))}
     except (EncodingError, Failure) as error:
@@ -278,10 +278,10 @@ def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
 def _pages(
     connect: Callable[[], Client], values: bool, prefix: str, after: bytes | None, limit: int | None, linearizable: bool
 ) -> Iterator[msg.EncodedEntry]:
-    """Request the entries in pages, each on a connection of its own.
+    """Request the entries in pages, using a new connection for each page.
 
-    A node disconnects a client that has stopped reading, for instance because a pager shows the first keys for minutes.
-    The next page then begins after the last key that has arrived.
+    A node disconnects a client that has stopped reading, for instance while a pager is waiting for the user. The next
+    page then starts after the last key received.
     """
     kind = msg.ListEntriesRequest if values else msg.ListKeysRequest
     answer: type[msg.EntriesAnswer | msg.KeysAnswer] = msg.EntriesAnswer if values else msg.KeysAnswer

@@ -74,7 +74,7 @@ def serve(
 ) -> None:
     """Run one node, and serve its dict over HTTP."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    # Without --id, the directory is not named after the host, because the host's name may change.
+    # The default directory is not named after the host, because the host name may change.
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")
     name = name or socket.gethostname()
     if join is not None and (bootstrap or peers):
@@ -112,8 +112,8 @@ SILENT = {"set", "delete", "serve"}
 
 
 class _Commands(click.Group):
-    """A command group that lists its commands in the order in which they were added, and explains how to pass an
-    argument that was mistaken for an option."""
+    """A command group that lists its commands in the order they were added. If an argument is mistaken for an option,
+    the error explains how to pass it."""
 
     @override
     def list_commands(self, ctx: click.Context) -> list[str]:

@@ -25,7 +25,7 @@ from replidict.threads import clock
 
 
 class _Path(click.Path):
-    """The path of a file or directory. Refuses an empty one, which would be the current directory."""
+    """The path of a file or directory. Rejects an empty path, which would mean the current directory."""
 
     @override
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -99,7 +99,7 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
 def _secret(file: Path | None) -> str | bytes | None:
     """Return the secret from `file` or, if that is None, from the environment variable REPLIDICT_SECRET.
 
-    A secret from a file is a str if it is valid UTF-8. Any other secret is returned as bytes.
+    The result is a str if it comes from a file that is valid UTF-8, and bytes otherwise.
     """
     if file is None:
         value = os.environ.get("REPLIDICT_SECRET")
@@ -155,7 +155,7 @@ as_json_option = click.option(
 
 
 def reaching(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options for connecting to a node. The command receives a function as its argument `connect`:
+    """Add the connection options to a command. The command receives a function as its argument `connect`:
     `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
 
     @click.option(
@@ -176,8 +176,8 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
         def connect(to: str | None = None) -> Client:
             nonlocal security
             if to is not None and security.tls is not None:
-                # `watch` may have run for months, and the certificates may have been replaced. `read_certificates`
-                # would refuse those that name no node, as a client's may.
+                # Reload the certificates: they may have been replaced during a long `watch`. Don't use
+                # `read_certificates`, which requires a node name that a client certificate may lack.
                 security = replace(security)
             return _first_of(nodes if to is None else [to], security, timeout)
 
@@ -187,8 +187,8 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _first_of(nodes: list[str], security: Security, timeout: float) -> Client:
-    """Try the nodes in order, for at most `timeout` seconds in total, and return a client that is connected to the
-    first one that answers. Raises the same errors as `Client`."""
+    """Return a client connected to the first node that answers. The nodes are tried in order, for at most `timeout`
+    seconds in total. Raises the same errors as `Client`."""
     deadline = clock() + timeout
     failed: list[str] = []
     for node in nodes:

@@ -43,14 +43,14 @@ from replidict.machine.codec import Json, literal, to_json
 #     0    done
 #     1    not done: there is no such key, a condition did not hold, or the request was refused or failed
 #     2    the command line is wrong
-#     3    certainly not done: no leader could be reached, or another change was in progress; try again
+#     3    definitely not done: no leader could be reached, or another change was in progress; try again
 #     4    outcome unknown: the change may have taken effect, or may still do so; check before trying again
 #     5    a file is damaged or in use, or the disk is full
 #     6    no answer in time: the node can't be reached, or no majority confirmed a read
 #     7    refused: the secret or the certificates don't match, or are missing
 #     8    not done, and never will be: the node was removed, or its cluster was recovered without it; don't start the
 #          node again
-#     130  interrupted by Ctrl-C before a write was sent to a node; after that, the status is 4
+#     130  interrupted by Ctrl-C before any write was sent (once a write has been sent, the status is 4)
 
 
 NOT_DONE = 1
@@ -127,16 +127,16 @@ _FLAGS = {
     "heartbeat=": "--heartbeat", "election_timeout=": "--election-timeout", "secret=": "--secret-file",
     "tls=": "--cert", "cert=": "--cert", "key=": "--cert-key", "ca=": "--ca", "names=": "--cert-name",
 }  # fmt: skip
-"""The Python arguments that errors of the package name, and the flags that stand for them."""
+"""Maps the Python arguments that appear in error messages to the equivalent command-line flags."""
 
 _CALL = re.compile(rf"^(?:TLS|Options)\(((?:{'|'.join(_FLAGS)}).*?)\): ")
-# Quoted text, such as a key, is matched first, so that nothing in it is taken for an argument.
+# Quoted text, such as a key, is matched first, so that nothing in it is mistaken for an argument.
 _ARGUMENT = re.compile(rf"""(?<![^\s(])(?:'[^']*'|"[^"]*"|({"|".join(_FLAGS)})(?=([^\s,.:]?)))""")
 
 
 def _with_flags(message: str) -> str:
     """Replace the Python arguments in an error message with flags: `TLS(key='k')` becomes `--cert-key 'k'`."""
-    if "On the command line" in message:  # it names both
+    if "On the command line" in message:  # the message already names the flags, too
         return message
 
     def flag(found: re.Match[str]) -> str:
@@ -166,8 +166,8 @@ def _discard_output() -> None:
 
 
 class _StandardError(io.FileIO):
-    """Standard error. Text that can't be written, for instance because the disk is full, is dropped: the command goes
-    on, and its exit status stays the same."""
+    """Standard error that ignores write errors, such as a full disk. The text is dropped, and the command continues
+    with its exit status unaffected."""
 
     @override
     def write(self, data: Buffer, /) -> int:
@@ -180,7 +180,7 @@ class _StandardError(io.FileIO):
 def prepare_streams() -> None:
     """Make standard output UTF-8 in any locale, and replace standard error with a stream that never fails."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # names of files may not be UTF-8
+        sys.stdout.reconfigure(encoding="utf-8", errors="surrogateescape")  # file names might not be UTF-8
     if sys.stderr is None:  # closed before Python started; click would then print errors on standard output
         sys.stderr = open(os.devnull, "w")  # noqa: SIM115 -- stays open, like the original
     elif sys.stderr is sys.__stderr__:
@@ -195,8 +195,8 @@ def is_terminal(stream: TextIO | None) -> bool:
 
 @contextmanager
 def progress(label: str, *, hidden: bool = False) -> Iterator[Callable[[float], None]]:
-    """Show a progress bar if standard error is a terminal. The block gets a function, to be called with the part of the
-    work that is done, from 0 to 1."""
+    """Show a progress bar if standard error is a terminal. Yields a function that takes the fraction of the work done,
+    from 0 to 1."""
     hidden = hidden or not is_terminal(sys.stderr)
     with click.progressbar(length=1000, label=label, file=sys.stderr, hidden=hidden) as bar:
         yield lambda done: bar.update(int(1000 * done) - bar.pos)
@@ -254,12 +254,12 @@ def age(seconds: float) -> str:
 
 
 def moment(seconds: float) -> str:
-    """Format a time as human-readable text, in UTC. `seconds` is counted from the epoch."""
+    """Format a Unix timestamp as human-readable text, in UTC."""
     return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(" ", "seconds")
 
 
 def shortened(text: str, length: int = 60) -> str:
-    """Return a text of at most `length` characters. If anything was cut off, the result ends in "..."."""
+    """Truncate `text` to at most `length` characters. If anything was cut off, the result ends in "..."."""
     return text if len(text) <= length else text[: length - 3] + "..."
 
 
@@ -271,7 +271,7 @@ def shortened(text: str, length: int = 60) -> str:
 #
 # 1. By default, arguments are text, and text is printed unchanged. Other types are printed as Python literals, such as
 #    b'...'. Text that contains control characters is printed as a literal, too, except in these cases: `get` prints a
-#    value unchanged if the output is not a terminal, or if tabs and line ends are its only control characters. `watch`
+#    value unchanged if the output is not a terminal, or if tabs and newlines are its only control characters. `watch`
 #    prints a value unchanged if the output is not a terminal and tabs are its only control characters.
 # 2. With `--literal`, a given value is parsed as JSON or as a Python literal, and all output consists of Python
 #    literals, so that a str looks different from other types. With `--literal-key`, a given key is parsed in the same
@@ -296,8 +296,8 @@ def read(text: str, literal: bool, where: str = "") -> Any:
     """Return the key or value that was given as `text`. If `literal` is true, the text is parsed as JSON or as a Python
     literal; otherwise it is returned as it is.
 
-    Raises `click.UsageError` if the text can't be parsed. `where` says where the text came from, for the error
-    message. If it is empty, the message quotes the text.
+    Raises `click.UsageError` if the text can't be parsed. The error message names `where` as the source of the text, or
+    quotes the text if `where` is empty.
     """
     if not literal:
         return text
@@ -375,8 +375,7 @@ def _evaluated(node: ast.expr) -> Any:
 
 @contextmanager
 def ints_of_any_size() -> Iterator[None]:
-    """A context manager that disables Python's limit on the number of digits when an int is converted from or to
-    text."""
+    """A context manager that disables Python's digit limit for conversions between int and str."""
     limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(0)
     try:
@@ -401,8 +400,8 @@ def hint_at_prefix(text: str | None, instead: str) -> None:
 
 
 def from_input(data: bytes, literal: bool) -> Any:
-    """Convert data from standard input to a value (rule 3). Raises `click.UsageError` if a literal was expected and the
-    data is not a valid one."""
+    """Convert data from standard input to a value (rule 3). Raises `click.UsageError` if `literal` is true and the data
+    is not a valid literal."""
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -415,8 +414,8 @@ def from_input(data: bytes, literal: bool) -> Any:
 def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
     """Format a key or value as human-readable text (rules 1 and 2).
 
-    Control characters could confuse a terminal, or a program that reads lines. `but` has those that are printed
-    unchanged; None stands for all.
+    Control characters are escaped, because they could confuse a terminal or a line-based program. `but` lists the
+    exceptions; None allows them all.
     """
     if type(value) is str and not as_literal:
         odd = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)

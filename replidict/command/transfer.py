@@ -68,7 +68,7 @@ def _from_iso(kind: type[dt.datetime] | type[dt.time], text: str) -> dt.datetime
 
 
 def _text_of(value: Any) -> str:
-    """Convert a value of a type that JSON lacks to text. The name of a `ZoneInfo` follows in brackets, as in RFC
+    """Return the text form of a value that has no JSON type. The name of a `ZoneInfo` follows in brackets, as in RFC
     9557."""
     if isinstance(value, dt.datetime | dt.time):
         return value.isoformat() + (f"[{value.tzinfo.key}]" if isinstance(value.tzinfo, ZoneInfo) else "")
@@ -87,7 +87,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 
 
 def to_tagged(value: Any) -> Any:
-    """Convert a stored value to one that `json` can write."""
+    """Convert a stored value to a form that `json` can serialize."""
     kind = type(value)
     if kind is bool or value is None or (kind is int and value.bit_length() <= MAX_INT_BITS):
         return value
@@ -145,8 +145,8 @@ def _from_tag(value: dict[str, Any]) -> Any:
 # 1. A file may have any Unicode encoding, with or without a byte order mark, and any line endings.
 # 2. Anything ambiguous or inexact is refused, such as a duplicate key, or a number that is too large for a float. The
 #    error gives the line number.
-# 3. An export is read line by line, because it may be large. It must end with the line `END`, so that a truncated
-#    export is detected, even if another export follows it.
+# 3. An export is read line by line, because it may be large. It must end with the line `END`, so that truncation is
+#    detected, even if another export follows in the same file.
 
 
 MARK = "replidict_export"
@@ -293,7 +293,7 @@ def _entries(number: int, lines: Iterable[tuple[int, str]]) -> Iterator[FileEntr
 
 
 _SPACE = re.compile(r"[\s\ufeff]*")
-# Possessive quantifiers (`++`, `*+`) take no memory for each character of a long string.
+# Possessive quantifiers (`++`, `*+`) avoid per-character backtracking state in long strings.
 _LAST_COMMA = re.compile(r'"(?:[^"\\]++|\\.)*+"|,(?=\s*[}\]])', re.DOTALL)
 _MEMBER = re.compile(r'("(?:[^"\\]++|\\.)*+")\s*(:?)|[{}]', re.DOTALL)
 
@@ -333,7 +333,7 @@ def _objects(text: str) -> Iterator[FileEntry]:
 
 
 def _end_of_space(text: str, at: int) -> int:
-    return _SPACE.match(text, at).end()  # type: ignore[union-attr]  # it also matches if there is no space
+    return _SPACE.match(text, at).end()  # type: ignore[union-attr]  # the pattern always matches
 
 
 def _line(text: str, at: int) -> int:
@@ -388,7 +388,7 @@ BATCH_BYTES = 256 * 1024
 
 
 class Checked:
-    """Entries that are ready to be written, in order. If there are many, they spill over to a temporary file."""
+    """Entries that are ready to be written, in order. If there are many, they spill to a temporary file."""
 
     def __init__(self) -> None:
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
@@ -402,8 +402,8 @@ class Checked:
         self._db.close()
 
     def add(self, entries: Iterator[FileEntry], prefix: str, limits: msg.LimitsAnswer) -> Iterator[None]:
-        """Add all entries, with `prefix` before their keys. Yields regularly, so that the caller can show the progress.
-        Raises `InvalidFile`."""
+        """Add all entries, prepending `prefix` to their keys. Yields periodically, so that the caller can show
+        progress. Raises `InvalidFile`."""
         self._db.execute("BEGIN")
         while some := [*islice(entries, ROWS)]:
             rows = []
@@ -429,7 +429,7 @@ class Checked:
                 first[where] = line
 
     def batches(self, *, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
-        """Yield the entries in batches, each for one command. If `numbered` is true, yield only those that may belong
+        """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
         to a stream or a queue."""
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
@@ -463,14 +463,13 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 
 
 PATIENCE = 3.0
-"""How long one `write` waits for the reader of our output, in seconds. Must stay below the ten seconds after which a
-node disconnects a client that has stopped reading."""
+"""How long `write` may block on a full pipe, in seconds. Must be under ten seconds, because after that long a node
+disconnects a client that has stopped reading."""
 
 
 class Output:
-    """Standard output. If the program that reads it pauses, as a pager does, the rest of the data goes to a temporary
-    file first. If this client waited instead, it would stop reading the node's answers, and the node would disconnect
-    it."""
+    """Writes to standard output. If the reader pauses, as a pager does, the remaining data is buffered in a temporary
+    file. Blocking instead would stop this client from reading the node's answers, and the node would disconnect it."""
 
     def __init__(self) -> None:
         self._out = sys.stdout.buffer
@@ -482,7 +481,7 @@ class Output:
                 self._pipe = number
 
     def write(self, data: bytes) -> None:
-        """Write data to standard output or, if the program that reads it has paused, keep the data for `finish`."""
+        """Write data to standard output. If the reader has paused, buffer the data until `finish`."""
         if self._pipe is None or sys.platform == "win32":
             self._out.write(data)
             return
@@ -497,7 +496,7 @@ class Output:
             self._out.flush()
 
     def finish(self) -> None:
-        """Write the data that `write` has kept, if any."""
+        """Write any data that `write` has buffered."""
         if self._rest is not None:
             with self._rest:
                 self._rest.seek(0)

@@ -1,4 +1,4 @@
-"""`ReplidictJobStore`: a job store for APScheduler 3. Optionally, only one scheduler of the cluster runs the jobs.
+"""`ReplidictJobStore`: a job store for APScheduler 3. It can elect one scheduler in the cluster to run the jobs.
 
 APScheduler's own persistent job stores pickle every job. This one stores a job as plain values: the name of its
 function, its arguments and its trigger. Jobs need `pickle=True` if they call a bound method, have a custom trigger, or
@@ -7,13 +7,13 @@ the scheduler call any function, because a job contains the name of its function
 
 Rules:
 
-1. A scheduler runs jobs only while it can reach a majority of the cluster. If `leader` is given, it must also be the
-   leader.
+1. A scheduler runs jobs only while it can reach a majority of the cluster. If `leader` is given, the scheduler must
+   also be the elected leader.
 2. After running a job, a scheduler changes only the job's next run time, and only if no other process has changed it in
    the meantime.
-3. If the next run time of a job that has run can't be stored, the scheduler runs no more jobs until it is stored.
-4. In the scheduler's thread, only `get_due_jobs` raises errors of the dict: APScheduler then tries again after
-   `jobstore_retry_interval`. An error from any other method would end the thread.
+3. If the scheduler runs a job but can't store its next run time, it runs no more jobs until that write succeeds.
+4. In the scheduler's thread, only `get_due_jobs` propagates the dict's errors: APScheduler then retries after
+   `jobstore_retry_interval`. An error from any other method would kill the thread.
 5. A job that can't be restored in this process, for example because a module is missing, is kept for other schedulers.
    This scheduler tries to restore it again every minute.
 """
@@ -63,10 +63,10 @@ TRIGGERS: dict[str, type[BaseTrigger]] = {
 """The triggers that can be stored as plain values, by their names in APScheduler."""
 
 RETRY = dt.timedelta(seconds=2)
-"""When the scheduler looks for due jobs again if the next run time can't be read."""
+"""The delay before the scheduler retries if the next run time can't be read."""
 
 RETRY_LOST = dt.timedelta(minutes=1)
-"""When the scheduler looks for due jobs again, at the latest, if a job can't be restored (rule 5)."""
+"""The maximum delay before the scheduler retries a job that can't be restored (rule 5)."""
 
 Stored: TypeAlias = dict[str, Any]
 """A stored job. `next_run_time` is None if the job is paused. The rest of the job's state is stored as plain values
@@ -85,7 +85,7 @@ class ReplidictJobStore(BaseJobStore):
         pickle: Whether to pickle jobs. This is needed to store jobs that can't be stored as plain values, and to read
             jobs that were stored as pickles.
         leader: A name for `run_as_leader`: the schedulers elect a leader, and only the leader runs jobs. With None,
-            there is no election, so you may run only one scheduler.
+            there is no election, so you must not run more than one scheduler.
         ttl: Seconds after which another scheduler takes over if the leader has died, as for `run_as_leader`.
         arguments: The arguments of `ReplicatedDict`, including `path`.
 
@@ -128,7 +128,7 @@ class ReplidictJobStore(BaseJobStore):
         """The due jobs that the scheduler is currently submitting. Maps the id of each job to the job and the time at
         which it was due. The scheduler's lock protects this dict."""
         self._looked_up: tuple[Job, BaseTrigger, dt.datetime | None] | None = None
-        """The job that `lookup_job` returned last, with the trigger and the next run time that it had then."""
+        """The job that `lookup_job` returned last, with its trigger and next run time as of that call."""
         self._unstored: dict[str, tuple[dt.datetime, dt.datetime | None]] = {}
         """The jobs that have run, but whose next run time could not be stored (rule 3). Maps the id of each job to the
         time at which it was due and its next run time."""
@@ -170,7 +170,7 @@ class ReplidictJobStore(BaseJobStore):
                     for _ in watch:
                         self._wake()
                     return
-                # A watch that has raised a `DecodingError` would raise it again, so continue with another one.
+                # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
                 self._watch = watch = self._d.watch(prefix=self._prefix, resync=True)
                 self._wake()
         except ClosedError:
@@ -295,8 +295,8 @@ class ReplidictJobStore(BaseJobStore):
             self._has_run(job.id, due, job.next_run_time)
             return
         key = self._prefix + job.id
-        # APScheduler changes a job right after looking it up. If it hasn't changed when the job runs, the next run time
-        # in the dict is kept, because a scheduler may have run the job in the meantime.
+        # APScheduler updates a job right after looking it up. If the update leaves the schedule unchanged, keep the
+        # stored next run time, because a scheduler may have run the job in the meantime.
         same_time = self._looked_up == (job, job.trigger, job.next_run_time)
 
         def write(t: Transaction[str, Any]) -> None:
@@ -318,12 +318,12 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def remove_all_jobs(self) -> None:
-        self._d.barrier()  # this machine's copy may lack the latest jobs of the others
+        self._d.barrier()  # this machine's copy may lack other machines' latest jobs
         self._d.delete_many(self._keys())
 
     def _has_run(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
         """Called when a job that was due at `due` has run. Stores `then` as its next run time, or removes the job if
-        `then` is None. If that fails, `get_due_jobs` does it later (rules 3 and 4)."""
+        `then` is None. If that fails, `get_due_jobs` retries later (rules 3 and 4)."""
         try:
             self._advance(job_id, due, then)
         except ReplidictError as error:

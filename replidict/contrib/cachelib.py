@@ -26,7 +26,7 @@ class ReplidictCache(BaseCache):
 
     Args:
         d: The dict to keep the cache in, or None if `path` is given. The cache never closes this dict.
-        path: The directory of the dict to use instead. If `arguments` contain an `address`, the dict is opened
+        path: The directory of the dict to open if `d` is None. If `arguments` contain an `address`, the dict is opened
             immediately, otherwise when the cache is first used.
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
@@ -65,7 +65,7 @@ class ReplidictCache(BaseCache):
             self.serializer = RedisSerializer()
 
     def _key(self, key: str) -> str:
-        """Return the key under which the dict stores a key of this cache (rule 2)."""
+        """Convert a cache key to the key that is used in the dict (rule 2)."""
         return f"{self._prefix}{'plain' if self.serializer is None else type(self.serializer).__name__}/{key}"
 
     def _ttl(self, timeout: int | timedelta | None) -> int | None:

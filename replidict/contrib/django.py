@@ -8,7 +8,7 @@ execute code in the application. Values are pickled with the serializer of Djang
 Rules:
 
 1. Caches with `pickle` use a separate key prefix, so a value that was stored without pickle is never unpickled.
-2. `incr` is atomic and never creates a key. Otherwise, a key that has just expired would be created again without a
+2. `incr` is atomic and never creates a key. Otherwise, a key that has just expired would be recreated without a
    timeout.
 """
 
@@ -131,7 +131,7 @@ class ReplidictCache(BaseCache):
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store many values. Each is a separate write, and all are sent before the first result is awaited."""
+        """Store many values. Each is a separate write, and all are submitted before waiting for any result."""
         ttl = self._ttl(timeout)
         pairs = {self.make_and_validate_key(key, version): self._stored(value) for key, value in data.items()}
         if ttl == 0:
@@ -188,7 +188,7 @@ class ReplidictCache(BaseCache):
     def clear(self) -> None:
         """Remove the entries of all cache aliases that use this directory, with or without `pickle`. Other keys of the
         dict are kept."""
-        self._dict.barrier()  # this machine's copy may lack the latest entries of the others
+        self._dict.barrier()  # this machine's copy may lack other machines' latest entries
         self._dict.delete_many(self._keys(PLAIN, PICKLED))
 
     def _keys(self, *prefixes: str) -> list[str]:
@@ -196,7 +196,7 @@ class ReplidictCache(BaseCache):
         return [key for key in self._dict if isinstance(key, str) and key.startswith(prefixes)]
 
     def _make_room(self, keys: Iterable[str]) -> None:
-        """If `MAX_ENTRIES` is reached, evict one in every `CULL_FREQUENCY` entries, or all of them if that is 0.
+        """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""
         d, most = self._dict, self._max_entries
         if not self._limited or len(d) < most or all(key in d for key in keys):

@@ -48,9 +48,9 @@ class ReplidictStore(
 
     Args:
         d: An open `ReplicatedDict` or `AsyncDict` to use instead of a directory. The store never closes it.
-        path: The directory of the dict to open if `d` is None. The dict is opened at once if there is an `address`, or
-            else when the store is first used. It is closed at exit. All stores of a process that use the same directory
-            share one dict.
+        path: The directory of the dict to open if `d` is None. The dict is opened immediately if `address` is given,
+            otherwise on first use. It is closed at exit. Within a process, all stores with the same directory share one
+            dict.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
         default_collection: The collection for calls that don't name one.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
@@ -86,7 +86,7 @@ class ReplidictStore(
         return f"{self._prefix}{quote(collection, safe='')}/"
 
     def _all(self) -> AsyncDict[str, Any]:
-        """Return a dict of only this store's keys."""
+        """Return a view of the dict with only this store's keys."""
         a = self._open().aio
         return a.sub(self._prefix) if self._prefix else a
 

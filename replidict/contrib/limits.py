@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A write decides whether a request is allowed. It takes into account all writes that were applied before it, so all
-   machines together never exceed the limit. Reads use this machine's copy.
+1. Whether a request is allowed is decided as part of a write. Each write sees all earlier writes, so the cluster as a
+   whole never exceeds the limit. Reads use this machine's copy.
 2. A refused request writes nothing, except in a fixed window, which also counts refused requests.
 """
 
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TIMEOUT = 2.0
-"""How long a request waits for a majority, in seconds: long enough for the election of a new leader."""
+"""How long a request waits for a majority, in seconds: long enough to elect a new leader."""
 
 CHECK_TIMEOUT = 0.8
 """How long `check` waits for a majority, in seconds."""
 
 STEPS = 200
-"""How many parts a moving window has. The hits in one part are stored as one number, so that the value stays small."""
+"""The number of buckets in a moving window. Each bucket's hits are stored as one count, to keep the value small."""
 
 
 def _recent(hits: list[tuple[float, int]], expiry: int, now: float) -> list[tuple[float, int]]:
@@ -54,8 +54,8 @@ class ReplidictStorage(
     """A storage backend that keeps the counters of `limits` in a `ReplicatedDict`, so each limit applies to the whole
     cluster.
 
-    Importing this module registers `replidict://` with `limits`. All storages of a process that use the same directory
-    share one dict. It is opened at once if there is an `address`, or else when it is first used. It is closed at exit.
+    Importing this module registers `replidict://` with `limits`. Within a process, all storages with the same directory
+    share one dict. It is opened immediately if `address` is given, otherwise on first use. It is closed at exit.
 
     Args:
         uri: `replidict:///DIRECTORY`. Its query may contain some of the arguments below:
@@ -97,7 +97,7 @@ class ReplidictStorage(
         self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments)
 
     def _open(self) -> ReplicatedDict[str, Any]:
-        """Return the dict, and open it first if necessary."""
+        """Return the dict, opening it if necessary."""
         try:
             return self._opener()
         except Exception as error:
@@ -205,7 +205,7 @@ class ReplidictStorage(
     @override
     def reset(self) -> int:
         d = self._open()
-        d.barrier(timeout=self._timeout)  # this machine's copy may lack the latest counters of the others
+        d.barrier(timeout=self._timeout)  # this machine's copy may lack other machines' latest counters
         return d.delete_many(self._all(), timeout=self._timeout)
 
     @override

@@ -1,7 +1,7 @@
-"""Opens a dict for each adapter that was not given an open one. Adapters in the same process that use the same
+"""Opens the dict for adapters that are configured with a directory. Within a process, all adapters with the same
 directory share one dict.
 
-An adapter's keys may be session ids or tokens, so `ErrorsWithoutKeys` removes them from errors about values.
+Keys may be secrets, such as session ids or tokens, so `ErrorsWithoutKeys` strips them from encoding errors.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ _opening = threading.RLock()
 
 
 def completed(path: str | os.PathLike[str], arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a complete set of arguments for `ReplicatedDict`: the given ones, and defaults for the rest. `share` is
-    True by default.
+    """Return the arguments for `ReplicatedDict`, with defaults filled in for any that are missing. `share` is True by
+    default.
 
     Raises `TypeError` if `arguments` contains a name that `ReplicatedDict` does not accept.
     """
@@ -61,8 +61,8 @@ def opener(
     """Return a function that returns an adapter's dict: either `d`, or the dict in the directory `path`.
 
     If the dict belongs to a cluster, `opener` opens it immediately, because the other nodes may need this node for a
-    majority. With `share=True`, this starts no threads, so a server can still fork. Any other dict is opened when the
-    returned function is first called.
+    majority. With `share=True`, this starts no threads, so a server can still fork. A standalone dict is opened when
+    the returned function is first called.
 
     Args:
         d: A `ReplicatedDict` or an `AsyncDict`, or None if `path` is given.
@@ -71,8 +71,8 @@ def opener(
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
 
     Raises:
-        TypeError: Neither a dict nor a path is given, a dict is given together with a path or other arguments, or
-            `arguments` contains a name that `ReplicatedDict` does not accept.
+        TypeError: Not exactly one of `d` and `path` is given, `arguments` is combined with `d`, or `arguments` contains
+            a name that `ReplicatedDict` does not accept.
         ValueError, ReplidictError: As for `ReplicatedDict`, if the dict is opened immediately.
     """
     if not isinstance(prefix, str):
@@ -89,8 +89,8 @@ def opener(
 
 
 def argument_of(name: str, value: Any) -> Any:
-    """Convert an argument from a URI to the type that `ReplicatedDict` expects. A value that is not a str is returned
-    unchanged, and so is one that `ReplicatedDict` will refuse."""
+    """Convert an argument from a URI to the type that `ReplicatedDict` expects. Non-strings are returned unchanged. So
+    are invalid booleans, which `ReplicatedDict` will reject."""
     if isinstance(value, str):
         if name == "peers":
             return [each for each in value.split(",") if each]
@@ -105,8 +105,8 @@ class ErrorsWithoutKeys:
     """A context manager that re-raises each `EncodingError` with a message that doesn't name the key.
 
     Args:
-        pickle: The setting that allows pickles, as the user would write it. The error message suggests it if pickling
-            could help. If this is an empty string, the message never suggests pickling.
+        pickle: The setting that enables pickling, as the user would write it. The error message suggests this setting
+            if it could help. An empty string disables the hint.
     """
 
     def __init__(self, pickle: str = "") -> None:

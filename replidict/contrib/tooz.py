@@ -4,7 +4,7 @@ Rules:
 
 1. Each coordinator opens its own `ReplicatedDict`. By default, all coordinators on a machine that use the same
    directory share one node.
-2. Each group membership is stored as a key that is attached to the coordinator's lease. So the key is deleted when the
+2. Each group membership is stored as a key that is attached to the coordinator's lease, so it is deleted when the
    coordinator stops or its process dies.
 3. Reads are linearizable: they include every write that any coordinator completed before the read began.
 4. Each tooz lock, and the leadership of each group, is a `replidict.Lock`.
@@ -96,7 +96,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         """Keeps the held locks alive, because a lock is released when it is garbage-collected."""
         self._joined: dict[bytes, Capabilities | None] = {}
         self._joining = threading.Lock()
-        """Held while memberships change, because `heartbeat` may run in a thread of its own."""
+        """Held while memberships change, because `heartbeat` may run in a separate thread."""
         self._rejoined = True
         """Whether the memberships are attached to the current lease."""
         self._stopping = False
@@ -120,7 +120,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     @override
     def stop(self) -> None:
         """Stop without leaving each group first, because the memberships end with the lease anyway. If no majority can
-        be reached, leaving the groups one by one would take a timeout for each."""
+        be reached, each attempt to leave a group would have to time out."""
         self._joined_groups.clear()
         self._stopping = True
         try:
@@ -139,10 +139,10 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     def heartbeat(self) -> float:
         """Restore the group memberships if the lease was lost, for example because no majority could be reached.
 
-        The node's own thread renews the lease between the calls. Returns the number of seconds until the next call is
+        Between calls, the node's thread renews the lease. Returns the number of seconds until the next call is
         due.
         """
-        if self._stopping:  # `stop` waits for tooz's heart, which repeats a heartbeat until it succeeds
+        if self._stopping:  # `stop` waits for tooz's heartbeat thread, which retries until this call succeeds
             return self._ttl
         with _translated(), self._joining:
             try:
@@ -248,8 +248,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     def _write_member(
         self, group_id: bytes, capabilities: Capabilities | None, write: Callable[[Transaction[str, Any]], None]
     ) -> None:
-        """Write this member's key, and remember the membership, so that `heartbeat` can restore it. This also happens
-        if the outcome of the write is unknown."""
+        """Write this member's key, and record the membership so that `heartbeat` can restore it. It is recorded even if
+        the write's outcome is unknown."""
         with self._joining:
             unknown: OutcomeUnknown | None = None
             try:

@@ -129,7 +129,7 @@ def _name(host: str) -> str:
 
 # -- request metrics --------------------------------------------------------------------------------------------------
 #
-# Prometheus metrics for the HTTP requests and for the node. Those for the node come from `contrib.prometheus`.
+# Prometheus metrics for the HTTP requests and for the node. The node metrics come from `contrib.prometheus`.
 #
 # Each label has few possible values. Unknown routes and methods are counted as `other`, and no label contains a key.
 
@@ -213,8 +213,8 @@ def _route(path: str) -> str:
 #
 # Rules:
 #
-# 1. Nothing blocks the event loop. What may have to wait for a majority is awaited. Other calls that take time are made
-#    in the threads of a `Bulkhead`.
+# 1. Nothing blocks the event loop. Calls that may wait for a majority are awaited. Other slow calls run in the threads
+#    of a `Bulkhead`.
 # 2. The condition of a write is checked atomically with the write: `If-Match` calls `replace`, and `If-None-Match: *`
 #    calls `add`. Conditional deletes are refused, because the dict has no such operation.
 # 3. An ETag is the revision of the value. It is left out if the revision is unknown.
@@ -357,11 +357,10 @@ class Endpoints:
         return Response(body, media_type="application/json")
 
     def _page(self, prefix: str, after: str | None, limit: int) -> bytes:
-        """Return one page of keys as JSON, sorted by code point. The JSON also contains `next`, which is null on the
-        last page. On all other pages, it is the last key of the page, which the client passes as `after` to get the
-        next one."""
+        """Return one page of keys as JSON, sorted by code point. The member `next` is the page's last key, which the
+        client passes as `after` to get the next page. On the last page, `next` is null."""
         keys: list[str] = []
-        while missing := limit + 1 - len(keys):  # one key more shows whether there is another page
+        while missing := limit + 1 - len(keys):  # one extra key shows whether there is another page
             found = texts_in_order(self._dict, prefix, after, missing)
             keys += filter(is_utf8, found)
             if len(found) < missing:
@@ -413,7 +412,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     Serve it on its own, or mount it in another application.
 
     Args:
-        d: The dict, or an `AsyncDict`. Closing it is up to the caller.
+        d: The dict, or an `AsyncDict`. The caller must close it.
         token: The bearer token that requests must have. Without one, only requests whose Host header is a loopback name
             are answered. Other machines can send such a header, too, so give a token if they can reach the application.
 
@@ -457,7 +456,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
         exception_handlers=HANDLERS,
         lifespan=lifespan,
     )
-    app.router.redirect_slashes = False  # clients that don't follow redirects could mistake one for a success
+    app.router.redirect_slashes = False  # a client that doesn't follow a redirect could mistake it for success
     return app
 
 

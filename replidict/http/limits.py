@@ -27,8 +27,8 @@ from replidict.threads import Call, Workers, clock
 SECONDS = 30.0
 """How long a body may take to arrive, in seconds."""
 MIN_ROOM = 64 * 1024 * 1024
-"""How much memory all bodies together may use, in bytes. If this is not enough for four bodies of the maximum
-size, the limit is raised to fit four."""
+"""The total memory limit for request bodies, in bytes. If necessary, the limit is raised to fit four bodies of the
+maximum size."""
 
 
 class Bodies:
@@ -42,8 +42,8 @@ class Bodies:
     @asynccontextmanager
     async def read(self, request: Request) -> AsyncIterator[bytes]:
         """Read the body of a request. Use this with `async with`: the body counts towards the memory limit until the
-        block ends. Raises `Problem` if the body is too large or arrives too slowly, or if other bodies already use
-        all the memory."""
+        block ends. Raises `Problem` if the body is too large, arrives too slowly, or doesn't fit in the remaining
+        memory."""
         announced = request.headers.get("Content-Length", "")
         if announced.isdigit() and int(announced) > self._max_bytes:
             raise self._too_large()
@@ -95,8 +95,8 @@ class Bulkhead:
     async def run(self, call: Callable[[], Returned], seconds: float) -> Returned:
         """Run `call` in a thread of the pool and return its result.
 
-        Raises whatever `call` raises, or `Problem` if the queue is full or no thread is free within `seconds` (0: no
-        limit).
+        Errors from `call` propagate. Raises `Problem` if the queue is full or no thread becomes free within `seconds`
+        (0 means no limit).
         """
         if self._room == 0:
             raise Problem("busy", "this node is handling too many requests")

@@ -3,9 +3,9 @@
 Rules:
 
 1. Clients can rely on `status` and `type`. A 4xx status means that the request was refused. If the status is 503 or
-   507, the write was certainly not applied, and a `Retry-After` header means that trying again may help. If the status
+   507, the write was definitely not applied, and a `Retry-After` header means that a retry may succeed. If the status
    is 504, the write may or may not have been applied.
-2. The answer to an unexpected error is a 500 without details. The cause is in the log.
+2. An unexpected error results in a 500 without details. The cause is in the log.
 """
 
 from __future__ import annotations
@@ -124,5 +124,5 @@ async def _handle(_request: Request, error: Exception) -> Response:
 
 
 HANDLERS = dict.fromkeys([HTTPException, errors.ReplidictError, Problem, ClientDisconnect, Exception], _handle)
-"""Starlette's `exception_handlers`. The expected errors are listed beside `Exception`, because Starlette raises an
-error again, so that it is logged, if only the handler for `Exception` matches it."""
+"""Starlette's `exception_handlers`. Expected errors are listed explicitly: an error that matches only `Exception` is
+re-raised by Starlette, and then logged."""

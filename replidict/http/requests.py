@@ -44,7 +44,7 @@ _NO_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
 class Reading(NamedTuple):
-    """The consistency that a request needs: how recent this node's copy must be, and how long to wait until it is."""
+    """A request's consistency: how fresh this node's copy must be, and how long to wait for it to catch up."""
 
     linearizable: bool
     max_staleness: float | None
@@ -74,7 +74,7 @@ def key_of(request: Request, max_bytes: int) -> str:
 
 
 def is_utf8(key: str) -> bool:
-    """Whether a key can be encoded as UTF-8. One with a lone surrogate can't, so it has no URL."""
+    """Whether a key can be encoded as UTF-8. A key with a lone surrogate can't, so it has no URL."""
     return key.isascii() or key == key.encode(errors="ignore").decode()
 
 
@@ -109,7 +109,7 @@ def timeout_of(parameters: dict[str, str]) -> float:
 
 
 def ttl_of(parameters: dict[str, str]) -> float | None:
-    """Return the number of seconds until the key expires, or None if it doesn't."""
+    """Return the number of seconds until the key expires, or None if it never expires."""
     ttl = _seconds(parameters, "ttl")
     if ttl == 0:
         raise Problem("bad-argument", "ttl=0: must be a number of seconds above 0")
@@ -318,7 +318,7 @@ def _finite(text: str) -> float:
 # Rules:
 #
 # 1. GET returns what was PUT, byte for byte. UTF-8 text is stored as a str, anything else as bytes.
-# 2. Values of other types, which Python programs have written, are sent as JSON. If JSON can't represent a value, such
+# 2. Values of other types (written by Python programs) are sent as JSON. If JSON can't represent a value, such
 #    as NaN or a dict with keys other than str, the request is refused.
 
 

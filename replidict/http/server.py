@@ -37,7 +37,7 @@ from replidict.threads import clock
 
 # -- request heads ----------------------------------------------------------------------------------------------------
 #
-# Parses request heads with h11, and makes checks that h11 lacks.
+# Parses request heads with h11, and adds checks that h11 lacks.
 #
 # Rules:
 #
@@ -99,24 +99,24 @@ def _relative(request: h11.Request) -> h11.Request:
 # Rules:
 #
 # 1. A client that sends nothing, sends its request too slowly, or does not read its response is disconnected.
-# 2. The number of connections is limited, so that memory and file descriptors are left for the node.
-# 3. A refused client gets an error response. For a while, the server reads and drops what the client still sends.
+# 2. The number of connections is limited, so that the node has enough memory and file descriptors.
+# 3. A refused client gets an error response. The server then reads and discards any further data for a while.
 #    Closing a socket with unread data would reset the connection, and the response would be lost.
-# 4. A client may close its half of the connection after its last request, and still gets the response. But if the
-#    response is a stream of events, the stream ends.
+# 4. A client that half-closes the connection after its last request still gets the response. An event stream, however,
+#    ends at that point.
 
 
 HEAD_SECONDS = 10.0
-"""How long the head of a request may take to arrive, in seconds. The server also reads and drops data from a refused
-client for this long."""
+"""How long the head of a request may take to arrive, in seconds. This is also how long the server discards data from a
+refused client."""
 TAKING_SECONDS = 30.0
 """How long a client may leave its response unread, in seconds."""
 DROPPED_BYTES = 8 * 1024 * 1024
-"""If the server has to drop more than this many bytes from a client, it resets the connection."""
+"""If the server has to discard more than this many bytes from a client, it resets the connection."""
 _DESCRIPTORS = descriptor_limit()
 MAX_CONNECTIONS = min(500, _DESCRIPTORS // 2)
 TURNED_AWAY = min(100, _DESCRIPTORS // 8)
-"""How many connections above `MAX_CONNECTIONS` are answered with an error. Further ones are closed at once."""
+"""How many connections above `MAX_CONNECTIONS` are answered with an error. Any more are closed immediately."""
 ACCEPTS_AT_ONCE = 16
 """How many connections asyncio accepts before the event loop runs other callbacks, such as those that check the
 limits."""
@@ -172,7 +172,7 @@ class LimitedConnection(H11Protocol):
 
     @override
     def eof_received(self) -> bool:  # type: ignore[override]
-        """Return whether to keep this half of the connection open after the client has closed its own (rule 4)."""
+        """Return whether to keep the connection open for writing after the client has half-closed it (rule 4)."""
         self._heard_all = True
         return not (self._refused or self.cycle is None or self._is_over or self._is_stream)
 
@@ -226,8 +226,8 @@ class LimitedConnection(H11Protocol):
 
     @property
     def _is_over(self) -> bool:
-        """Whether the connection can be closed if the client has stopped sending. This is the case if the client's last
-        request has been answered, or if part of its body is missing."""
+        """Whether the connection can be closed once the client has stopped sending: its last request either has been
+        answered or has an incomplete body."""
         return self._answered or self.conn.their_state is h11.SEND_BODY
 
     def _look(self) -> None:
@@ -277,7 +277,7 @@ class LimitedConnection(H11Protocol):
         self.transport.write("\r\n".join(lines).encode() + b"\r\n\r\n" + body)
         try:
             self.transport.write_eof()
-        except OSError:  # the client has gone
+        except OSError:  # the client has disconnected
             self.transport.abort()
             return
         self.flow.resume_reading()
@@ -313,7 +313,7 @@ def listening(address: str) -> socket.socket:
         raise ReplidictError(f"bad address {address!r}: must be ':8001' or 'host:8001'")
     try:
         found = socket.getaddrinfo(host or "127.0.0.1", int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except (OSError, UnicodeError) as error:  # the latter if a label of the host name is empty or too long
+    except (OSError, UnicodeError) as error:  # UnicodeError: a label of the host name is empty or too long
         raise ReplidictError(f"can't listen on {address}: {error}") from error
     family, _, _, _, target = min(found, key=lambda each: each[0] != socket.AF_INET)  # prefer IPv4 for localhost
     # asyncio sets TCP_NODELAY only on sockets with an explicit protocol
@@ -446,11 +446,11 @@ class HttpServer:
 logger = logging.getLogger(__name__)
 
 SECONDS = 1.0
-"""How long it may take to send a message, in seconds."""
+"""The timeout for sending a message, in seconds."""
 
 
 def notify(*news: str) -> None:
-    """Send assignments such as `"READY=1"` to systemd. Errors are only logged."""
+    """Send messages such as `"READY=1"` to systemd. Errors are logged, not raised."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address or sys.platform == "win32":
         return
@@ -475,9 +475,9 @@ def notify(*news: str) -> None:
 #    closes everything. A node that is still joining a cluster stops trying. (The handlers are installed early, because
 #    the first process of a container ignores signals that have no handler.)
 # 2. If the node stops because of an error, the process exits with that error, so that a supervisor can restart it.
-# 3. The process tells systemd that it is ready as soon as it answers HTTP, even without a leader. Otherwise systemd
+# 3. The process tells systemd that it is ready as soon as it serves HTTP, even without a leader. Otherwise systemd
 #    would kill the first node of a cluster before the others start.
-# 4. On SIGHUP the process reads its certificates again. If they can't be used, it logs an error and keeps the old ones.
+# 4. On SIGHUP the process reloads its certificates. If they can't be used, it logs an error and keeps the old ones.
 
 
 HAND_OVER_SECONDS = 5.0
@@ -514,7 +514,7 @@ class _StoppedEarly(BaseException):
 
 
 class _Signals:
-    """Handles signals (rules 1 and 4). Created before the node is opened, because opening may take a long time."""
+    """Handles signals (rules 1 and 4). Created before the node is opened, because startup may be slow."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -528,8 +528,8 @@ class _Signals:
             signal.signal(signal.SIGHUP, self._read_certificates)
 
     def opened(self, d: ReplicatedDict[Any, Any], server: HttpServer) -> None:
-        """Call this as soon as the node is open. Before this call, SIGTERM and SIGINT interrupt the opening of the
-        node. Afterwards, they stop `server`."""
+        """Call this as soon as the node is open. Before this call, SIGTERM and SIGINT abort startup. Afterwards, they
+        stop `server`."""
         self._opened = d, server
         d.on_stop(self._stop)
         if self._renewed:

@@ -75,8 +75,8 @@ class EventStream(StreamingResponse):
 # Rules:
 #
 # 1. The id of an event is its revision. When a client reconnects, to this node or another, it sends the last id that it
-#    received, and the stream continues after that revision. Heartbeats have ids, too. Otherwise, if the keys that a
-#    client watches had not changed for a long time, its last id could be too old for the history.
+#    received, and the stream continues after that revision. Heartbeats have ids, too. Otherwise, a client whose keys
+#    rarely change could have a last id that is no longer in the history.
 # 2. For each client, at most one change is held in memory.
 # 3. A stream ends when the node stops.
 
@@ -103,7 +103,7 @@ class Watches:
             raise Problem("bad-argument", f"after={after[:40]!r}: must be a revision, as the ids of events are")
         if request.method == "HEAD":
             return Response(headers=HEADERS, media_type=MEDIA_TYPE)
-        await catch_up(self._dict.aio)  # a process that is attached to a node may have to wait for its copy of the dict
+        await catch_up(self._dict.aio)  # an attached process may have to wait for its copy of the dict
         if self._open >= MAX_WATCHES:
             raise Problem("busy", f"{MAX_WATCHES} clients watch this node, its maximum: try another node")
         revision = None if after is None else int(after)
