@@ -55,6 +55,7 @@ class Rig:
             self.log: Any = self.store.log
             self.machine = StateMachine(DEFAULT_CODEC)
             self.store.load_into(self.machine)
+            self.store.finish_edits()
             self.replayed = self.log.last_index - self.store.applied.index
             self.apply(self.log.entries_from(self.store.applied.index + 1, 1 << 62))
             self.close_files = files.pop_all().close

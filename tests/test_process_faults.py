@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
+from replidict import DiskFull, ReplicatedDict
 from tests.clusters import free_addresses
 from tests.processes import Process, equal_copies, start_all
 from tests.storage_support import small_disk
@@ -42,3 +43,29 @@ def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) 
             for key in list(stored)[::2]:
                 assert nodes[0].do("pop", key) == stored.pop(key)
         assert equal_copies(nodes) == stored
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
+@pytest.mark.parametrize("how", ["clear", "delete_many", "update"])
+def test_a_short_command_may_change_every_page_of_a_full_disk(
+    tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """SQLite needs room for each page that a transaction changes, even to delete. The node still goes on."""
+    with small_disk(tmp_path / "disk", "32m"):
+        with ReplicatedDict[str, bytes](tmp_path / "disk" / "n") as d:
+            with suppress(DiskFull):
+                while True:
+                    d.update({f"k/{len(d) + number}": bytes(600) for number in range(1000)})
+            stored = d.snapshot()
+            scattered = list(stored)[::5]
+            if how == "update":
+                d.update(dict.fromkeys(scattered, b""))
+                stored.update(dict.fromkeys(scattered, b""))
+            elif how == "clear":
+                d.sub("k/").clear()
+                stored.clear()
+            else:
+                assert d.delete_many(scattered) == len([stored.pop(key) for key in scattered])
+        with ReplicatedDict[str, bytes](tmp_path / "disk" / "n") as d:
+            assert d.snapshot() == stored
+            assert "could not write" not in caplog.text

@@ -18,13 +18,13 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import log, schema, snapshot
+from replidict.storage import log, schema, snapshot, state_table
 from replidict.storage.database import log_bytes
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
 from replidict.storage.store import CHECKPOINT_PAGES
-from tests.storage_support import FRAME, Failing, Rig, after_a_crash, image, put, rig, written
+from tests.storage_support import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
 from tests.test_state_machine import reloaded
 
 # -- commits --------------------------------------------------------------------------------------------------------
@@ -171,6 +171,33 @@ def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
             assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
             if number > GATHER_ENTRIES + 64:  # the steps have begun
                 assert len(written(one.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
+
+
+def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
+    inspection and a restart find the state after the step."""
+    monkeypatch.setattr(state_table, "PIECE_ROWS", 3)
+    with rig(tmp_path / "node") as one:
+        large = "x" * 20_000
+        raised(one, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
+        one.perform(put("shrinks", large), put("grows", 1), *[put(f"k{number}", 1) for number in range(4)])
+        one.store.tidy()
+        one.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
+        one.perform(*[put(f"k{number}", 2) for number in range(4)])
+        images: list[Path] = []
+        one.store.table.fits = lambda pages: False
+        one.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
+        one.store.flush()
+        assert len(images) == 8, "two pieces each of removed rows, rewritten ones, deadlines and large values"
+        for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
+            uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
+            assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
+            snapshot.check_source(uri, "the node's file")
+            with rig(path) as again:
+                assert (again.content(), again.machine.digest()) == (one.content(), one.machine.digest())
+                counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]
+                assert again.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
+                assert not state_table.unfinished(again.connection)
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:

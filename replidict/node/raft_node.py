@@ -287,6 +287,7 @@ class RaftNode(LocalNode):
         self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
+        store.finish_edits()
         self.engine = Engine(store=store, machine=machine, **arguments)
         self.feature_level = FeatureLevel(self.engine)
         self.engine.release_refusal = self.feature_level.meet

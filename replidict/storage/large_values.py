@@ -57,7 +57,7 @@ LARGE_BYTES = 16 * 1024
 saves. Must be at least 255: `_large` can't find values of 255 bytes or less."""
 
 _PUT_VALUE = ("INSERT INTO large_value(id, at, value) VALUES", "")
-_DELETE_VALUE = ("DELETE FROM large_value WHERE id IN (VALUES", ")")
+DELETE_VALUE = ("DELETE FROM large_value WHERE id IN (VALUES", ")")
 _PUT_STATE = ("INSERT INTO large_state(position, id) VALUES", "")
 _DELETE_STATE = ("DELETE FROM large_state WHERE position IN (VALUES", ")")
 
@@ -83,6 +83,8 @@ class LargeValues:
         self.waiting_bytes = 0
         self.referring: dict[int, int] = {}
         """Maps the positions of state table rows to the ids of the large values that these rows refer to."""
+        self.released: list[int] = []
+        """The ids of values that nothing refers to any more. The caller of `follow` must delete them."""
         if file_format.has_large:
             self.referring.update(connection.execute("SELECT position, id FROM large_state"))
             self._load_waiting(applied)
@@ -174,7 +176,7 @@ class LargeValues:
     def _release(self, rows: list[tuple[int, int]]) -> None:
         still_in_log = ids(self._log.start.index + 1)[0]
         put(self._db, *_DELETE_STATE, [(position,) for position, _ in rows])
-        put(self._db, *_DELETE_VALUE, [(each,) for _, each in rows if each < still_in_log])
+        self.released += [each for _, each in rows if each < still_in_log]
 
     def _refer(self, rows: list[StateRow], found: dict[int, list[_Value]]) -> list[StateRow]:
         referring: list[tuple[int, int]] = []

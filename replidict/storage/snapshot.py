@@ -23,7 +23,7 @@ from replidict.storage import directory, schema
 from replidict.storage.directory import FILE_NAME, Beginning, Directory, check_sqlite, remove
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_kept, has_large, put_facts
-from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows
+from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows, unfinished
 from replidict.version import LEVEL
 
 # -- snapshot ---------------------------------------------------------------------------------------------------------
@@ -136,6 +136,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
                 whole = has_large(number) and table == "state"
                 rows = state_rows(number, "source") if whole else f"SELECT * FROM source.{table}"
                 db.execute(f"INSERT INTO {table} {rows}")
+            msgspec.structs.replace(unfinished(db, "source"), values=[]).write(db)
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
             if origin is not None:
                 put_facts(db, {"origin": origin})

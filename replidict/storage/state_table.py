@@ -3,18 +3,93 @@
 from __future__ import annotations
 
 import sqlite3
+import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing
 from itertools import chain, islice
+from typing import Any
 
 import msgspec
 
 from replidict.errors import EncodingError
+from replidict.machine.codec import encode_large
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
-from replidict.storage.large_values import LargeValues, StateRow, state_rows
+from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put, session_crc, state_crc
+
+# -- edits ------------------------------------------------------------------------------------------------------------
+#
+# Changes to existing rows. On a nearly full disk, they are made in several transactions.
+#
+# A transaction needs room in the write-ahead log for each page that it changes, even if it only deletes. So one short
+# command can need more room than the disk has left.
+#
+# Rules:
+#
+# 1. If the edits of a step may not fit, its transaction only records them, in the fact `unfinished`. They are then made
+#    in pieces, with a checkpoint before each, and the fact is deleted last. Making an edit twice does no harm.
+# 2. A node finishes these edits before it does anything else, also after a crash. Other readers of the file see the
+#    tables as they will be afterwards.
+# 3. This needs a file of feature level 3, because earlier releases don't know the fact.
+
+
+RANGE_ROWS = 100
+"""If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
+
+PIECE_ROWS = 200
+ROW_PAGES = 3
+"""A piece has `PIECE_ROWS` edits, each of which changes up to about `ROW_PAGES` pages."""
+
+
+class Edits(msgspec.Struct, array_like=True):
+    """What a step deletes and overwrites."""
+
+    removed: list[int] = []
+    """The positions of state rows to delete, in ascending order."""
+    rewritten: list[StateRow] = []
+    names: list[str] = []
+    """The names of the rows to delete from `kept`."""
+    values: list[int] = []
+    """The ids of large values to delete."""
+
+    def __len__(self) -> int:
+        return len(self.removed) + len(self.rewritten) + len(self.names) + len(self.values)
+
+    def pieces(self) -> Iterator[Edits]:
+        """Split the edits into pieces that each fit into the write-ahead log."""
+        for field in self.__struct_fields__:
+            edits = getattr(self, field)
+            for start in range(0, len(edits), PIECE_ROWS):
+                yield Edits(**{field: edits[start : start + PIECE_ROWS]})
+
+    def write(self, db: sqlite3.Connection) -> None:
+        """Make the edits in the caller's transaction."""
+        for start in range(0, len(self.removed), RANGE_ROWS):
+            part = self.removed[start : start + RANGE_ROWS]
+            if len(part) == RANGE_ROWS == part[-1] - part[0] + 1:
+                db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
+            else:
+                put(db, *schema.DELETE_STATE, [(position,) for position in part])
+        put(db, *schema.PUT_STATE, self.rewritten)
+        put(db, *schema.DELETE_KEPT, [(name,) for name in self.names])
+        put(db, *DELETE_VALUE, [(each,) for each in self.values])
+
+    def record(self, db: sqlite3.Connection) -> None:
+        """Only record the edits in the caller's transaction (rule 1)."""
+        data = zlib.compress(encode_large(self), 1)
+        db.execute(schema.PUT_FACT, ("unfinished", data, fact_crc("unfinished", data)))
+
+
+def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
+    """Return the edits that are recorded in a file, but may not have been made. Raises `Damage`."""
+    found = db.execute(f"SELECT name, data, crc FROM {database}.fact WHERE name = 'unfinished'")
+    for _, data in [*checked(found, fact_crc, "{!r}")]:
+        return msgspec.msgpack.decode(zlib.decompress(data), type=Edits)
+    return Edits()
+
 
 # -- dict table -------------------------------------------------------------------------------------------------------
 #
@@ -60,9 +135,6 @@ WHOLE_BYTES = 4 * 1024 * 1024
 REST_ENTRIES = 16
 """After a mass deletion, the next step is deferred by this many batches of entries (rule 4)."""
 
-RANGE_ROWS = 100
-"""If the positions of this many deleted rows are consecutive, the rows are deleted as one range."""
-
 _pack = msgspec.msgpack.encode
 
 
@@ -83,6 +155,10 @@ class StateTable:
         """Whether enough changes are buffered for a step (rule 2)."""
         self.pages_changed = 0
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
+        self.unfinished = unfinished(connection)
+        """The edits that the last step has only recorded. The owner must make them."""
+        self.fits: Callable[[int], bool] = lambda pages: True
+        """Returns whether the disk has room for a transaction that changes this many pages."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
         """Called with the changes of each step."""
 
@@ -195,26 +271,27 @@ class StateTable:
         ]
         if self._large.waiting or self._large.referring:
             puts = self._large.follow(changes, chain(last, removed), puts)
-        self._delete(removed)
+        if changes.kept:
+            self._format.upgrade_to(2)
+        names = [name for name, data in changes.kept.items() if data is None]
+        edits, self._large.released = Edits(sorted(removed), [], names, self._large.released), []
+        rows = len(edits) + len(puts)
+        if rows > PIECE_ROWS and self._format.level >= 3 and not self.fits(rows * ROW_PAGES):
+            # New rows are added at the end of the table, so they change few pages.
+            (end,) = db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
+            # A row without a value refers to a large one, and must change in the same transaction as that reference.
+            edits.rewritten = sorted(row for row in puts if row[0] <= end and row[2])
+            puts = [row for row in puts if row[0] > end or not row[2]]
+            self.unfinished = edits
+            if edits:
+                edits.record(db)
+        else:
+            edits.write(db)
         put(db, *schema.PUT_STATE, puts)
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
-        if changes.kept:
-            self._format.upgrade_to(2)
-            put(db, *schema.DELETE_KEPT, [(name,) for name, data in changes.kept.items() if data is None])
-            schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
-
-    def _delete(self, positions: list[int]) -> None:
-        """Delete the rows at these positions. If all keys with a prefix were deleted, their positions are often
-        consecutive, and it is quicker to delete the rows as a range."""
-        positions.sort()
-        for start in range(0, len(positions), RANGE_ROWS):
-            part = positions[start : start + RANGE_ROWS]
-            if len(part) == RANGE_ROWS == part[-1] - part[0] + 1:
-                self._db.execute("DELETE FROM state WHERE position BETWEEN ? AND ?", (part[0], part[-1]))
-            else:
-                put(self._db, *schema.DELETE_STATE, [(position,) for position in part])
+        schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
 
 
 def _pages(changes: Changes) -> set[int]:
@@ -264,7 +341,16 @@ def key_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, byt
     """Yield the position, key, value and revision of each key, in order. `after` is the position after which to begin.
     Like the functions below, this raises `Damage` if a checksum is wrong."""
     select = f"{state_rows(schema.format_of(db))} WHERE s.position > ? ORDER BY s.position"
-    return checked(db.execute(select, (after,)), state_crc, "state row {}")
+    edits, rows = unfinished(db), db.execute(select, (after,))
+    return checked(_edited(rows, edits) if edits else rows, state_crc, "state row {}")
+
+
+def _edited(rows: sqlite3.Cursor, edits: Edits) -> Generator[tuple[Any, ...]]:
+    """Yield state rows as they will be after these edits."""
+    removed = set(edits.removed)
+    rewritten = {at: (at, bytes(key), bytes(value), *rest) for at, key, value, *rest in edits.rewritten}
+    with closing(rows):
+        yield from (rewritten.get(row[0], row) for row in rows if row[0] not in removed)
 
 
 def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int, Session]]:
@@ -279,4 +365,6 @@ def kept_rows(db: sqlite3.Connection, after: str = "") -> Generator[tuple[str, b
     has no such table."""
     if schema.has_kept(schema.format_of(db)):
         select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
-        yield from checked(db.execute(select, (after,)), fact_crc, "the row {!r} of `kept`")
+        removed = set(unfinished(db).names)
+        with closing(checked(db.execute(select, (after,)), fact_crc, "the row {!r} of `kept`")) as rows:
+            yield from (row for row in rows if row[0] not in removed)

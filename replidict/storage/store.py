@@ -30,7 +30,7 @@ from replidict.storage import directory, log, schema
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
-from replidict.storage.state_table import StateTable, load_state
+from replidict.storage.state_table import Edits, StateTable, load_state
 from replidict.version import LEVEL
 
 logger = Logger(__name__)
@@ -100,6 +100,7 @@ class Store:
             )
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
+        self.table.fits = self._fits
         self.record = self.table.gather
         """Call this each time entries have been applied, with the term of the last one and the changes that they made.
         If one of the entries is a configuration, also call `set_members`."""
@@ -222,6 +223,7 @@ class Store:
                     self._move_on(self.table.write_small_step())
                     self._compact()
                 self.table.written()
+            self.finish_edits()
             if self.table.pages_changed >= CHECKPOINT_PAGES:
                 self.checkpoint()
 
@@ -246,6 +248,19 @@ class Store:
                 with self._transaction():
                     self._move_on(self.table.write_large_step())
                 self.table.written()
+            self.finish_edits()
+
+    def finish_edits(self) -> None:
+        """Make the edits that the state table has only recorded, piece by piece. Call this before the first write.
+        Raises `StorageError`."""
+        if self.table.unfinished:
+            with self.errors("write"):
+                for piece in self.table.unfinished.pieces():
+                    self.checkpoint()
+                    with self._transaction():
+                        piece.write(self._db)
+                self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
+            self.table.unfinished = Edits()
 
     def skip_revisions(self, machine: StateMachine) -> bool:
         """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
@@ -277,6 +292,14 @@ class Store:
             self.tidy(self._reserve // 2)
             self.measure()
         return self.room is None or size <= self.room
+
+    def _fits(self, changed_pages: int) -> bool:
+        """Whether a transaction that changes this many pages leaves the reserve free. Raises `OSError`."""
+        if self._file is None:
+            return True
+        free, reserve = directory.reserve_of(self._file.parent)
+        pages, _, page_bytes = directory.count_pages(self._db)
+        return min(changed_pages, pages) * page_bytes <= free - reserve
 
     def measure(self) -> float:
         """Measure the free space on the disk, and return how many bytes of values can still be stored. Raises
