@@ -332,10 +332,18 @@ class Network:
 
 
 def stop(pid: int) -> None:
-    """Pause a child of this process with SIGSTOP, and wait until all its threads have stopped. Some of them run on for
-    a moment after the signal."""
+    """Pause a process with SIGSTOP, and wait until all its threads have stopped. Some of them keep running for a moment
+    after the signal."""
     os.kill(pid, signal.SIGSTOP)
-    os.waitid(os.P_PID, pid, os.WSTOPPED)
+    wait_until(lambda: set(map(state_of, Path(f"/proc/{pid}/task").iterdir())) <= set("TZ"), "the process has stopped")
+
+
+def state_of(task: Path) -> str:
+    """Return the state of a process or thread in `/proc`: "T" if it is stopped, and "Z" if it has ended."""
+    try:
+        return (task / "stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return "Z"
 
 
 def own_addresses(count: int) -> list[str]:

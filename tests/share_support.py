@@ -17,6 +17,7 @@ from replidict.api.internals import let_attach
 from replidict.storage.directory import Directory, InUseError
 from replidict.transport import unix
 from tests.clusters import Dict, wait_until
+from tests.processes import state_of
 
 QUICK = Options(durability="process")
 WITHIN = 30.0
@@ -141,10 +142,7 @@ def is_free(path: Path) -> bool:
 
 def is_alive(pid: int) -> bool:
     """Whether this process exists and has not ended."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
+    return state_of(Path(f"/proc/{pid}")) != "Z"
 
 
 @contextmanager

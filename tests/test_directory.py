@@ -51,12 +51,15 @@ def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCapture
 
 
 def test_a_removed_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """If the directory of a running node is removed, this is logged while the data can still be read."""
-    with ReplicatedDict[str, int](tmp_path / "d") as d:
-        d["k"] = 1
+    """If the directory of a running node is removed, this is logged. The node keeps running, although it can't measure
+    the free space any more, so the data can be copied out."""
+    with ReplicatedDict[int, int](tmp_path / "d") as d:
         (tmp_path / "d").rename(tmp_path / "gone")
         wait_until(lambda: f"{tmp_path / 'd'} was removed or renamed while" in caplog.text, "it is logged")
-        assert d["k"] == 1
+        wait_until(lambda: d.status().room_bytes is None, "the free space is unknown")
+        d.update(dict.fromkeys(range(1000), 1))
+    with ReplicatedDict[int, int](tmp_path / "gone") as d:
+        assert len(d) == 1000
 
 
 def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -42,6 +42,7 @@ from replidict.server.attached_processes import AttachedProcesses
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from tests.clusters import Dict, free_addresses, wait_until
+from tests.processes import stop
 from tests.share_support import count, kept, kill_node, opened, running, served, worker
 from tests.test_lifecycle import in_child, run
 
@@ -252,7 +253,7 @@ def test_a_suspended_process_catches_up(tmp_path: Path, retain: int) -> None:
     options = Options(durability="process", log_retain=retain)
     with opened(tmp_path / "d", options=options) as d, worker(tmp_path / "d", options=options) as late:
         late.do(_begin_watch)
-        os.kill(late.pid, signal.SIGSTOP)
+        stop(late.pid)
         for n in range(2500):
             d[f"n{n % 7}"] = "x" * 4000
         os.kill(late.pid, signal.SIGCONT)
@@ -352,7 +353,7 @@ def test_another_node_in_the_directory(tmp_path: Path) -> None:
         reasons: list[ReplidictError] = []
         other.on_stop(reasons.append)
         node = running(path)
-        os.kill(node, signal.SIGSTOP)  # so it notices late
+        stop(node)  # so it notices late
         shutil.rmtree(path)
         with opened(path) as d:
             d["b"] = 2

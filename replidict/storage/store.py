@@ -77,7 +77,7 @@ class Store:
         use."""
         self.room: int | None = None
         """How many bytes of values can still be stored. Negative if part of the reserve is in use, and None if the free
-        space is not checked."""
+        space is unknown."""
         self.commits, self._tidy_since = 0, -1
         self._log_copied = False
         """Whether `tidy` has copied the whole write-ahead log to the database, so that the next write can reuse the
@@ -294,25 +294,28 @@ class Store:
         return self.room is None or size <= self.room
 
     def _fits(self, changed_pages: int) -> bool:
-        """Whether a transaction that changes this many pages leaves the reserve free. Raises `OSError`."""
-        if self._file is None:
-            return True
-        free, reserve = directory.reserve_of(self._file.parent)
-        pages, _, page_bytes = directory.count_pages(self._db)
-        return min(changed_pages, pages) * page_bytes <= free - reserve
+        """Whether a transaction that changes this many pages leaves the reserve free, as far as is known."""
+        if self._file is not None:
+            with suppress(OSError):  # see `measure`
+                free, reserve = directory.reserve_of(self._file.parent)
+                pages, _, page_bytes = directory.count_pages(self._db)
+                return min(changed_pages, pages) * page_bytes <= free - reserve
+        return True
 
     def measure(self) -> float:
         """Measure the free space on the disk, and return how many bytes of values can still be stored. Raises
         `StorageError`."""
-        if self._file is None:
-            return float("inf")
-        with self.errors("read"):
-            log_reusable = self._log_copied and self._tidy_since == self.commits
-            free, self._reserve = directory.room(self._db, self._file, log_reusable)
-            # Changes that are not in the state table yet must still be written twice (see `directory.room`).
-            self.room = free - 2 * self.table.bytes_behind
-        self._unmeasured = min(self.room, directory.MEASURE_EVERY)
-        return self.room
+        room = None
+        if self._file is not None:
+            # `OSError` is raised if the directory was removed or renamed. The open database is still usable then.
+            with self.errors("read"), suppress(OSError):
+                log_reusable = self._log_copied and self._tidy_since == self.commits
+                free, self._reserve = directory.room(self._db, self._file, log_reusable)
+                # Changes that are not in the state table yet must still be written twice (see `directory.room`).
+                room = free - 2 * self.table.bytes_behind
+        self.room, left = room, float("inf") if room is None else room
+        self._unmeasured = min(left, directory.MEASURE_EVERY)
+        return left
 
     def tidy(self, retain_bytes: int | None = None) -> None:
         """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
