@@ -8,7 +8,7 @@ import pytest
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Propose
-from replidict.raft.replication import Forwarding
+from replidict.raft.replication import COMMIT_DELAY, Forwarding
 from replidict.raft.state import QuorumRounds, Role
 from tests.raft_parts import FIGURE_7, OPTIONS, TIMEOUT, Parts, a_node, entries
 
@@ -262,6 +262,22 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
         a.replication.advance_commit_index()
         a.replication.send_commit_index()
         assert a.said("c") == ([CommitTo(2, 2)] if attentive else []) and a.said("b") == []
+
+
+def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
+    """If the leader was busy for long, it gives the queued writes a moment to carry the commit index. Otherwise they
+    would wait a second time, while the followers apply the same slow entry."""
+    with a_node("1") as a:
+        a.lead()
+        a.outbox.commit_and_send()
+        a.replication.send()
+        a.network.sent.clear()
+        a.hear(a.replication.on_append_reply, "b", AppendReply(2, True, 2))
+        a.replication.advance_commit_index()
+        for seconds, said in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
+            a.now += seconds
+            a.replication.send_commit_index()
+            assert a.said("b") == said
 
 
 def test_a_command_too_large_for_a_message_is_not_appended() -> None:

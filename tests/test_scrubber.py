@@ -18,8 +18,9 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.storage import schema, scrubber
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Scrubber, Shrinker
+from replidict.storage.state_table import DELETE_AT_ONCE
 from tests.clusters import host_of, no_descriptor_left, wait_until
-from tests.storage_support import Rig, rig
+from tests.storage_support import Rig, raised, rig
 
 RATE = Options().scrub_bytes_per_second
 
@@ -247,6 +248,25 @@ def test_what_was_deleted_is_given_back(tmp_path: Path, by_prefix: bool) -> None
         assert node.file.stat().st_size < 2 * 40 * 100_000
     with rig(tmp_path) as node:
         assert node.content() == content
+
+
+def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
+    """After a mass deletion, the node deletes the rows in short steps, and scrubbing continues once they are gone."""
+    keys = 2 * DELETE_AT_ONCE
+    with rig(tmp_path) as node, closing(Scrubbing(node, slowness=0.0005)) as scrub:
+        raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
+        node.store.flush()
+        node.perform(cmd.DeletePrefix("old/"))
+        shrinker, rows = Shrinker(node.store, scrub._time), [keys]
+        while rows[-1]:
+            assert not scrub.bytes and len(rows) < keys
+            scrub.now = shrinker.next_deadline()
+            shrinker.step()
+            rows.append(node.connection.execute("SELECT count(*) FROM state").fetchone()[0])
+            if node.store.table.leftover:
+                scrub.steps()
+        assert max(before - after for before, after in pairwise(rows)) <= 1000
+        scrub.whole_pass()
 
 
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -198,6 +199,46 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
                 counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]
                 assert again.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
                 assert not state_table.unfinished(again.connection)
+
+
+@pytest.mark.parametrize("then", ["room", "full at the next step", "full while deleting"])
+def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    """A step only records that many rows are removed. Until the last is deleted, a snapshot and a restart find the
+    state without them, also after a second mass deletion, or when the disk fills up."""
+    monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 299)
+    with rig(tmp_path / "node") as one:
+        raised(one, 3).perform(cmd.Update([(encode_key(f"{'abcd'[n % 4]}/{n}"), b"\x01") for n in range(1200)]))
+        one.store.flush()
+        images = count()
+
+        def rows(node: Rig) -> int:
+            return node.connection.execute("SELECT count(*) FROM state").fetchone()[0]
+
+        def check(expected: int) -> None:
+            assert rows(one) == expected
+            path = image(tmp_path / "node", tmp_path / str(next(images)))
+            made = snapshot.create(f"{(path / FILE_NAME).as_uri()}?mode=ro", tmp_path / "snapshot")
+            with rig(path) as again:
+                assert again.content() == one.content() and rows(again) == made.keys == len(one.content())
+
+        for prefix, before, after in [("a/", 1200, 1100), ("b/", 1100, 1000)]:
+            one.perform(cmd.DeletePrefix(prefix), put("d/3", prefix))
+            one.store.write_changes()
+            check(before)
+            one.store.delete_leftover(until=lambda: True)
+            check(after)
+        one.store.table.fits = lambda pages: then == "room"
+        if then == "full while deleting":
+            one.store.delete_leftover(until=lambda: True)
+            check(600)
+        one.perform(cmd.DeletePrefix("c/"))
+        one.store.write_changes()
+        check(1000 if then == "room" else 300)
+        one.store.flush()
+        check(300)
+        assert not state_table.unfinished(one.connection)
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:

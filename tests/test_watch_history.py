@@ -19,7 +19,7 @@ from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, e
 from replidict.machine.equality import place, place_of
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
-from replidict.node.watch_history import CHANGE_BYTES, Cursor, History, Interest
+from replidict.node.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest
 from tests.storage_support import put
 from tests.test_state_machine import apply_next, perform
 
@@ -242,6 +242,20 @@ def test_what_nobody_reads_costs_no_more_than_the_bounds() -> None:
     assert len(kept) > 50 and held <= 1 << 20
     with pytest.raises(HistoryLost):
         idle.cursor.read()
+
+
+def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
+    """A short command does not make a write wait until a whole history is dropped. A few writes later, the history is
+    within its limits again."""
+    count = 5 * DROP_AT_ONCE
+    world = World(count, 1 << 30, count)
+    for first in range(0, count, 100):
+        world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
+    world.batch([cmd.DeletePrefix("a/")])
+    assert world.history.oldest == DROP_AT_ONCE
+    for _ in range(5):
+        world.batch([put("b", 1)])
+    assert sum(len(piece.changes) for piece in world.history._pieces.values()) <= count
 
 
 def test_many_watches_of_single_keys_cost_what_one_costs() -> None:

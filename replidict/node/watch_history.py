@@ -162,7 +162,7 @@ class Waiters:
 #    `deque` or an attribute, and the steps are ordered so that readers never get wrong results.
 # 2. Changes that were applied together form a piece. The changes of one operation are never split across pieces. When
 #    the history is full, the oldest piece is dropped. `oldest` is updated just before, so a reader that finds a piece
-#    missing knows why.
+#    missing knows why. Dropping takes time, so after a mass deletion, the next few writes drop the excess.
 # 3. A cursor arms its waiter first and then looks for changes. The node's thread adds changes first and then looks for
 #    waiters. So no change is missed.
 # 4. A cursor raises `HistoryLost` only if a dropped change is, or might be, relevant to its watcher.
@@ -171,6 +171,9 @@ class Waiters:
 PIECE_BYTES = 180
 CHANGE_BYTES = 180
 """The memory that Python needs for a piece, and for each change in it, in bytes. Keys and values are not included."""
+
+DROP_AT_ONCE = 2_000
+"""About this many changes are dropped for a `Removal`. For other changes, twice their number may be dropped, too."""
 
 
 class _Piece(msgspec.Struct, gc=False):
@@ -252,7 +255,10 @@ class History:
                 return
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
-            while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
+            least = self._entries - DROP_AT_ONCE - (0 if type(changes) is Removal else 2 * len(changes))
+            while (
+                self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes
+            ) and self._entries > least:
                 self._drop_first()
             self._pieces[number] = _Piece(changes, size)
             self._entries += len(changes)

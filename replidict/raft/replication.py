@@ -111,7 +111,10 @@ class Replication:
             if index <= peer.commit_sent or not peer.connected or peer.probing:
                 peer.commit_due = float("inf")
                 continue
-            peer.commit_due = min(peer.commit_due, now + COMMIT_DELAY)
+            if not now - 2 * COMMIT_DELAY < peer.commit_due < now + COMMIT_DELAY:
+                # If this is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
+                # first, or they would wait again while the followers apply that entry.
+                peer.commit_due = now + COMMIT_DELAY
             if peer.wants_commit > peer.commit_sent or now >= peer.commit_due:
                 peer.commit_due = now + COMMIT_DELAY
                 if self._outbox.send(peer, CommitTo(state.term, index)):

@@ -118,6 +118,9 @@ class Scrubber:
         now = self._clock()
         if now < self._due:
             return
+        if self._store.table.leftover:  # each piece would have to skip these rows
+            self._due = now + REST / 10
+            return
         if self._part == 0:
             self._began = now
         self._size, self._until = 0, now + PIECE_SECONDS
@@ -170,7 +173,7 @@ class Scrubber:
         if self._after is None or self._count is None:
             return
         reading, after = self._parts[self._part], self._after
-        if reading == self._state and changes.cleared:
+        if reading == self._state and (changes.cleared or len(changes.deleted) > changes.keys // 2):
             self._begin(self._part)
         elif reading == self._state:
             self._count -= sum(position <= after for position in changes.removed)
@@ -278,9 +281,12 @@ BESIDE_WRITES, IDLE = (0.004, 0.01), (0.01, 0.5)
 """Limits for removing pages: `BESIDE_WRITES` under write load, `IDLE` otherwise. Each is a pair: the maximum duration
 of a step in seconds (excluding the final sync), and the maximum fraction of the thread's time spent on steps."""
 
+LEFTOVER = 0.002, 0.25
+"""The same limits for deleting leftover rows. That must be faster than the node can add rows."""
+
 
 class Shrinker:
-    """Removes free pages from a node's file. Only the node's thread uses this class."""
+    """Deletes leftover rows, and removes free pages from a node's file. Only the node's thread uses this class."""
 
     def __init__(self, store: Store, clock: Callable[[], float]) -> None:
         self._store, self._clock = store, clock
@@ -297,14 +303,16 @@ class Shrinker:
         return self._due
 
     def step(self) -> None:
-        """If a step is due, count the free pages or remove some of them. Raises `StorageError` if that fails."""
+        """If a step is due, count the free pages, or remove some rows or pages. Raises `StorageError` if that fails."""
         now = self._clock()
         if now < self._due:
             return
         store, idle = self._store, self._store.commits == self._commits
         if now >= self._look_at:
             if idle and self._removes():
-                store.tidy()
+                store.write_changes()
+                if not store.table.leftover:
+                    store.tidy()
             pages, free = store.pages()
             self._free.append(free)
             store.measure()
@@ -313,16 +321,17 @@ class Shrinker:
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
             self._look_at = now + SHRINK_EVERY
-        if self._surplus > 0:
-            until = now + (IDLE if idle else BESIDE_WRITES)[0]
-            taken = store.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > until)
-            self._surplus -= taken
+        seconds, share = LEFTOVER if store.table.leftover else IDLE if idle else BESIDE_WRITES
+        if store.table.leftover:
+            store.delete_leftover(lambda: self._clock() > now + seconds)
+        elif self._surplus > 0:
+            self._surplus -= store.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
             self._longer = True
         if self._longer and self._surplus <= 0:
             self._longer = not store.checkpoint()
         self._commits = store.commits
-        if self._surplus > 0:
-            self._due = now + (self._clock() - now) / (IDLE if idle else BESIDE_WRITES)[1]
+        if self._surplus > 0 or store.table.leftover:
+            self._due = now + (self._clock() - now) / share
         else:
             self._due = self._look_at
 

@@ -22,7 +22,7 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #
-# Changes to existing rows. On a nearly full disk, they are made in several transactions.
+# Changes to existing rows. If there are very many, or the disk is nearly full, they are made in several transactions.
 #
 # A transaction needs room in the write-ahead log for each page that it changes, even if it only deletes. So one short
 # command can need more room than the disk has left.
@@ -33,7 +33,9 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 #    in pieces, with a checkpoint before each, and the fact is deleted last. Making an edit twice does no harm.
 # 2. A node finishes these edits before it does anything else, also after a crash. Other readers of the file see the
 #    tables as they will be afterwards.
-# 3. This needs a file of feature level 3, because earlier releases don't know the fact.
+# 3. If a step removes very many rows, it also only records that, because deleting them would delay writes. These rows
+#    are left over, and are deleted a few at a time while the node runs. That is safe because no position is reused.
+# 4. This needs a file of feature level 3, because earlier releases don't know the fact.
 
 
 RANGE_ROWS = 100
@@ -42,6 +44,11 @@ RANGE_ROWS = 100
 PIECE_ROWS = 200
 ROW_PAGES = 3
 """A piece has `PIECE_ROWS` edits, each of which changes up to about `ROW_PAGES` pages."""
+
+DELETE_AT_ONCE = 5_000
+"""A step that removes more rows than this leaves them over (rule 3)."""
+
+FINISHED = "DELETE FROM fact WHERE name = 'unfinished'"
 
 
 class Edits(msgspec.Struct, array_like=True):
@@ -77,9 +84,9 @@ class Edits(msgspec.Struct, array_like=True):
         put(db, *schema.DELETE_KEPT, [(name,) for name in self.names])
         put(db, *DELETE_VALUE, [(each,) for each in self.values])
 
-    def record(self, db: sqlite3.Connection) -> None:
-        """Only record the edits in the caller's transaction (rule 1)."""
-        data = zlib.compress(encode_large(self), 1)
+    def record(self, db: sqlite3.Connection, compression: int) -> None:
+        """Only record the edits in the caller's transaction (rules 1 and 3)."""
+        data = zlib.compress(encode_large(self), compression)
         db.execute(schema.PUT_FACT, ("unfinished", data, fact_crc("unfinished", data)))
 
 
@@ -104,7 +111,7 @@ def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
 # 3. Each step runs in its own transaction, after the messages and answers that depend on the last commit have been
 #    sent. So a step only delays writes that arrive while it is running. The steps are small, but large enough to keep
 #    up with the entries that are applied.
-# 4. A short command can remove many keys, and one step must delete all their rows. That step is deferred until a few
+# 4. A short command can remove many keys, and one step must record all their rows. That step is deferred until a few
 #    more entries have been applied, so that no write has to wait for both the command and the step.
 
 
@@ -157,6 +164,8 @@ class StateTable:
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.unfinished = unfinished(connection)
         """The edits that the last step has only recorded. The owner must make them."""
+        self.leftover: list[int] = []
+        """The positions of removed rows that the owner has not deleted yet, in ascending order."""
         self.fits: Callable[[int], bool] = lambda pages: True
         """Returns whether the disk has room for a transaction that changes this many pages."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
@@ -261,6 +270,7 @@ class StateTable:
         if changes.cleared:
             db.execute("DELETE FROM state")
         last, removed = {row.position: row for row in changes.rows}, changes.removed
+        removed.sort()
         for position in last.keys() & removed:
             del last[position]
         puts: list[StateRow] = [
@@ -274,9 +284,11 @@ class StateTable:
         if changes.kept:
             self._format.upgrade_to(2)
         names = [name for name, data in changes.kept.items() if data is None]
-        edits, self._large.released = Edits(sorted(removed), [], names, self._large.released), []
+        edits, self._large.released = Edits(removed, [], names, self._large.released), []
         rows = len(edits) + len(puts)
-        if rows > PIECE_ROWS and self._format.level >= 3 and not self.fits(rows * ROW_PAGES):
+        may_record = rows > PIECE_ROWS and self._format.level >= 3
+        if may_record and not self.fits(rows * ROW_PAGES):
+            edits.removed, self.leftover = self._with_leftover(removed), []
             # New rows are added at the end of the table, so they change few pages.
             (end,) = db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
             # A row without a value refers to a large one, and must change in the same transaction as that reference.
@@ -284,14 +296,21 @@ class StateTable:
             puts = [row for row in puts if row[0] > end or not row[2]]
             self.unfinished = edits
             if edits:
-                edits.record(db)
+                edits.record(db, zlib.Z_BEST_SPEED)
         else:
+            if may_record and len(removed) > DELETE_AT_ONCE:
+                edits.removed, self.leftover = [], self._with_leftover(removed)
+                Edits(self.leftover).record(db, zlib.Z_NO_COMPRESSION)
             edits.write(db)
         put(db, *schema.PUT_STATE, puts)
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
         schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
+
+    def _with_leftover(self, removed: list[int]) -> list[int]:
+        """Add the leftover rows to these, because a new fact `unfinished` replaces the old one."""
+        return sorted(self.leftover + removed) if self.leftover else removed
 
 
 def _pages(changes: Changes) -> set[int]:

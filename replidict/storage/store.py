@@ -30,7 +30,7 @@ from replidict.storage import directory, log, schema
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
-from replidict.storage.state_table import Edits, StateTable, load_state
+from replidict.storage.state_table import FINISHED, RANGE_ROWS, ROW_PAGES, Edits, StateTable, load_state
 from replidict.version import LEVEL
 
 logger = Logger(__name__)
@@ -239,7 +239,12 @@ class Store:
                 self._mark.note_applied(index)
 
     def flush(self) -> None:
-        """Bring the state table up to date. Raises `StorageError`."""
+        """Bring the state table up to date, and delete its leftover rows. Raises `StorageError`."""
+        self.write_changes()
+        self.delete_leftover(until=lambda: False)
+
+    def write_changes(self) -> None:
+        """Write all buffered changes to the state table. Raises `StorageError`."""
         # If the configuration has changed, write it first. Once the state table includes the log entry of the new
         # configuration, a restarted node no longer looks for it in the log.
         self.commit()
@@ -253,14 +258,33 @@ class Store:
     def finish_edits(self) -> None:
         """Make the edits that the state table has only recorded, piece by piece. Call this before the first write.
         Raises `StorageError`."""
-        if self.table.unfinished:
+        if edits := self.table.unfinished:
             with self.errors("write"):
-                for piece in self.table.unfinished.pieces():
+                for piece in [edits] if self.table.fits(len(edits) * ROW_PAGES) else edits.pieces():
                     self.checkpoint()
                     with self._transaction():
                         piece.write(self._db)
-                self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
+                self._db.execute(FINISHED)
             self.table.unfinished = Edits()
+
+    def delete_leftover(self, until: Callable[[], bool]) -> None:
+        """Delete leftover rows of the state table, but stop early when `until` returns True. If the disk is nearly
+        full, delete them all, in pieces. Raises `StorageError`."""
+        rows = self.table.leftover
+        if not rows:
+            return
+        with self.errors("write"):
+            if not self.table.fits(len(rows) * ROW_PAGES):
+                self.table.unfinished, self.table.leftover = Edits(rows), []
+                self.finish_edits()
+                return
+            with self._transaction():
+                while rows:
+                    Edits(rows[-RANGE_ROWS:]).write(self._db)
+                    del rows[-RANGE_ROWS:]
+                    if rows and until():
+                        return
+                self._db.execute(FINISHED)
 
     def skip_revisions(self, machine: StateMachine) -> bool:
         """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
