@@ -350,7 +350,8 @@ def patience_for(block: bool, timeout: float | None, answer: float) -> tuple[boo
     `block` and `timeout` have the same meaning as in `queue.Queue.get`. A non-blocking call still waits up to `answer`
     seconds for the cluster's answer.
     """
-    check_flag(block, "block")
+    if type(block) is not bool:
+        check_flag(block, "block")
     if not block:
         return False, answer
     if isinstance(timeout, int | float) and timeout < 0:

@@ -11,6 +11,7 @@ from replidict.errors import LockLost
 from replidict.machine import commands as cmd
 from replidict.machine.clock import ClusterClock, Kind
 from replidict.machine.leases import LeaseTable
+from replidict.machine.outcomes import Item
 from replidict.machine.queues import QueueTable
 
 # -- locks ------------------------------------------------------------------------------------------------------------
@@ -218,7 +219,7 @@ class CoordinationState:
         """The requests for locks and jobs that were granted or have ended since the last `take_changes`."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
-        self.load({}, dict)
+        self.load({}, {})
 
     # -- commands and operations --------------------------------------------------------------------------------------
 
@@ -271,7 +272,6 @@ class CoordinationState:
     def take_job(self, op: cmd.TakeJob) -> cmd.Result:
         """Apply `TakeJob`."""
         self.leases.check_open(op.lease)
-        self.queues.begin(op.prefix, jobs=True)
         return self.queues.take(op.prefix, op.request, op.lease, op.wait)
 
     def forget_keys(self, positions: Iterable[int]) -> None:
@@ -288,13 +288,16 @@ class CoordinationState:
 
     @property
     def changed_rows(self) -> dict[str, bytes | None]:
-        """The rows in `dirty`, by name, with None for each removed row."""
-        return {name: self._row(name) for name in self.dirty}
+        """The rows that have changed, by name, with None for each removed row."""
+        rows = self.queues.changed_jobs()
+        for name in self.dirty:
+            rows[name] = self._row(name)
+        return rows
 
     def _row(self, row: str) -> bytes | None:
         kind, _, name = row.partition(":")
         match kind:
-            case "job" | "series" | "waiting":
+            case "series" | "waiting":
                 return self.queues.row(kind, name)
             case "lease":
                 return self.leases.lease_row(int(name))
@@ -306,9 +309,8 @@ class CoordinationState:
                 return msgspec.msgpack.encode(self.clock.now)
         return msgspec.msgpack.encode(self.locks.token)
 
-    def load(self, rows: Mapping[str, bytes], keys: Callable[[], Mapping[int, Hashable]]) -> None:
-        """Replace everything with the content of these rows. `keys` returns a mapping from positions in
-        the insertion order to the dict's keys."""
+    def load(self, rows: Mapping[str, bytes], items: Mapping[Hashable, Item]) -> None:
+        """Replace everything with the content of these rows, which belong to a dict with these `items`."""
         self.dirty.clear()
         self.requests.clear()
         clock = ClusterClock()
@@ -318,9 +320,10 @@ class CoordinationState:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
         locks.load(_named("lock:", rows), token)
-        queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows))
+        queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows), items)
         mortal = any(name.startswith("deadline:") for name in rows)
-        leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys() if mortal else {})
+        keys = {item.position: key for key, item in items.items()} if mortal else {}
+        leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues
 

@@ -109,9 +109,11 @@ class StateDigest:
         earlier = len(self._changes)
         self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
-        for name, data in changes.kept.items():
-            self._kept_before.setdefault(name, kept.get(name))
-            self._kept_after[name] = data
+        if changes.kept:
+            for name in changes.kept:
+                if name not in self._kept_before:
+                    self._kept_before[name] = kept.get(name)
+            self._kept_after.update(changes.kept)
         self._bytes += changes.bytes
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
@@ -151,7 +153,7 @@ class StateDigest:
                 self._sessions[number] = hashed = session_hash(number, session)
                 self._others += hashed
         for rows, sign in ((self._kept_before, -1), (self._kept_after, 1)):
-            self._others += sign * sum(kept_hash(name, data) for name, data in rows.items() if data is not None)
+            self._others += sign * sum([kept_hash(name, data) for name, data in rows.items() if data is not None])
         self._changed_sessions, self._kept_before, self._kept_after = {}, {}, {}
         self._bytes = 0
         return self._keys + self._others

@@ -9,12 +9,14 @@ Rules:
    waited longest. So no job is free while a worker waits.
 4. A worker is represented by its request, which belongs to a lease. When the lease ends, the worker's job is given
    back.
+5. Most jobs have no priority or delay, and were never taken. Their keys say everything about them, so they have no
+   rows of their own (see `Series.since`).
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -22,9 +24,13 @@ import msgspec
 
 from replidict.errors import LeaseLost
 from replidict.machine.clock import ClusterClock, Kind
+from replidict.machine.outcomes import Item
 
 DIGITS = 16
 """How many digits an entry's number has in its key. Leading zeros make the keys sort in numerical order."""
+
+NUMBER_LIMIT: int = 10 ** (DIGITS - 1)
+"""`number_in` only recognizes numbers below this."""
 
 UNSEEN = -1
 """The value of `rest_ms` for a job that its worker never saw, because the worker had just stopped waiting. The job
@@ -78,6 +84,9 @@ class Series(NamedTuple):
     """Whether this is a queue."""
     gaps: tuple[tuple[int, int], ...] = ()
     """The first and last number of each range of numbers that was skipped."""
+    since: int = 0
+    """The position of the first job that was put into this queue, or 0. From there on, every entry is a job, whether or
+    not it has a row."""
 
     @classmethod
     def of(cls, numbers: list[int], jobs: bool) -> Series:
@@ -99,7 +108,7 @@ class Series(NamedTuple):
         """Return the series after appending entry `number`, and the numbers of the old entries to remove. Only the
         newest `keep` entries are kept, or all of them if `keep` is None."""
         if keep is None:
-            return Series(number, self.oldest, self.jobs, self.gaps), []
+            return Series(number, self.oldest, self.jobs, self.gaps, self.since), []
         oldest, gaps, beyond = self.oldest, self.gaps, list[int]()
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
         while count > keep:
@@ -108,7 +117,7 @@ class Series(NamedTuple):
             else:
                 beyond.append(oldest)
                 oldest, count = oldest + 1, count - 1
-        return Series(number, oldest, self.jobs, gaps), beyond
+        return Series(number, oldest, self.jobs, gaps, self.since), beyond
 
     def reach(self, number: int) -> Series:
         """Return the series after a program has stored entry `number` directly instead of appending it.
@@ -155,8 +164,10 @@ class QueueTable:
         self.held: dict[int, int] = {}
         """Maps each request that holds a job to the position of that job."""
         self.waiting: dict[int, Waiting] = {}
+        self.dirty_jobs: set[int] = set()
+        """The positions of the jobs whose rows have changed. These rows are not named in `dirty`."""
         self._clock, self._dirty, self._requests = clock, dirty, requests
-        self._free: dict[str, list[tuple[int, int, int]]] = {}  # heaps of (priority, number, position)
+        self._free: dict[str, list[int]] = {}  # heaps of `_rank`
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
         self._counts: dict[str, int] = {}
         self._of_lease: dict[int, dict[int, None]] = {}  # the requests of each lease, whether or not they hold a job
@@ -220,7 +231,10 @@ class QueueTable:
 
     def take(self, prefix: str, request: int, lease: int, wait: bool) -> bool | None:
         """Give the first free job to a request. Returns True if the request now has a job, None if it waits for one, or
-        False if no job is free and `wait` is False."""
+        False if no job is free and `wait` is False. Raises `OtherEntries` if the prefix belongs to a stream."""
+        series = self.series.get(prefix)
+        if series is None or not series.jobs:
+            self.begin(prefix, jobs=True)
         if request in self.held:
             return True
         if request in self.waiting:
@@ -262,7 +276,7 @@ class QueueTable:
             self._clock.set(Kind.JOB, position, None)
         if job.request:
             self._release(job.request, job)
-        self._dirty.add(f"job:{position}")
+        self.dirty_jobs.add(position)
 
     def end(self, leases: Iterable[int], rested: Iterable[int]) -> None:
         """Remove the requests of the ended `leases`, and free the jobs at the positions in `rested`, whose delay has
@@ -287,8 +301,8 @@ class QueueTable:
         if job.due:
             self._clock.set(Kind.JOB, position, job.due)
         else:
-            heapq.heappush(self._free.setdefault(job.prefix, []), (job.priority, job.number, position))
-        self._dirty.add(f"job:{position}")
+            heapq.heappush(self._free.setdefault(job.prefix, []), _rank(job, position))
+        self.dirty_jobs.add(position)
 
     def _assign(self, prefix: str) -> None:
         """Give free jobs to waiting requests (rule 3)."""
@@ -301,7 +315,7 @@ class QueueTable:
         """Remove the first free job from the heap, and return its position, or None if no job is free."""
         free = self._free.get(prefix)
         while free:
-            _, _, position = heapq.heappop(free)
+            position = heapq.heappop(free) & _POSITION
             if position in self.jobs:  # otherwise its key was removed
                 return position
         self._free.pop(prefix, None)
@@ -313,7 +327,7 @@ class QueueTable:
         job.attempts += 1
         self.held[request] = position
         self._of_lease.setdefault(lease, {})[request] = None
-        self._dirty.add(f"job:{position}")
+        self.dirty_jobs.add(position)
 
     def _end(self, request: int, rest_ms: int | None) -> JobRecord | Waiting | None:
         """End a request. Returns the job if the request held one, its `Waiting` record if it was waiting, or None if
@@ -349,24 +363,39 @@ class QueueTable:
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     def row(self, kind: str, name: str) -> bytes | None:
-        """Return a row, or None if there is no such series, job or waiting request."""
-        found: Series | JobRecord | Waiting | None
-        if kind == "series":
-            found = self.series.get(name)
-        else:
-            found = self.jobs.get(int(name)) if kind == "job" else self.waiting.get(int(name))
+        """Return a row, or None if there is no such series or waiting request."""
+        found = self.series.get(name) if kind == "series" else self.waiting.get(int(name))
         return None if found is None else _pack(found)
+
+    def changed_jobs(self) -> dict[str, bytes | None]:
+        """Return the rows of `dirty_jobs`, by name, with None for each job that was removed or needs no row."""
+        rows: dict[str, bytes | None] = {}
+        for at in self.dirty_jobs:
+            job = self.jobs.get(at)
+            rows[f"job:{at}"] = _pack(job) if job is not None and (job.attempts or self._needs_row(job, at)) else None
+        return rows
+
+    def _needs_row(self, job: JobRecord, position: int) -> bool:
+        """Whether `load` can't tell everything about this job from its key (rule 5)."""
+        since = self.series[job.prefix].since
+        return job != JobRecord(job.prefix, job.number, 0) or not 0 < since <= position or job.number >= NUMBER_LIMIT
 
     def load(
         self,
         series: Iterator[tuple[str, bytes]],
         jobs: Iterator[tuple[int, bytes]],
         waiting: Iterator[tuple[int, bytes]],
+        items: Mapping[Hashable, Item],
     ) -> None:
-        """Load all series, jobs and waiting requests from their rows."""
+        """Load all series, jobs and waiting requests from their rows, and from the dict's `items`."""
         self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series}
-        for position, data in jobs:
-            self.jobs[position] = job = msgspec.msgpack.decode(data, type=JobRecord)
+        if since := {prefix: each.since for prefix, each in self.series.items() if each.since}:
+            for key, item in items.items():
+                if type(key) is str and (prefix := key[:-DIGITS]) in since and item.position >= since[prefix]:
+                    if (number := number_in(prefix, key)) is not None:
+                        self.jobs[item.position] = JobRecord(prefix, number, 0)
+        self.jobs.update((position, msgspec.msgpack.decode(data, type=JobRecord)) for position, data in jobs)
+        for position, job in self.jobs.items():
             self._counts[job.prefix] = self._counts.get(job.prefix, 0) + 1
             if job.request:
                 self.held[job.request] = position
@@ -374,7 +403,7 @@ class QueueTable:
             elif job.due:
                 self._clock.set(Kind.JOB, position, job.due)
             else:
-                self._free.setdefault(job.prefix, []).append((job.priority, job.number, position))
+                self._free.setdefault(job.prefix, []).append(_rank(job, position))
         for free in self._free.values():
             heapq.heapify(free)
         found = {request: msgspec.msgpack.decode(data, type=Waiting) for request, data in waiting}
@@ -382,6 +411,14 @@ class QueueTable:
             self.waiting[request] = waited
             self._lines.setdefault(waited.prefix, {})[request] = None
             self._of_lease.setdefault(waited.lease, {})[request] = None
+
+
+_POSITION = 2**64 - 1
+
+
+def _rank(job: JobRecord, position: int) -> int:
+    """Return a number that sorts like `(priority, number, position)`, but takes less memory and time than a tuple."""
+    return job.priority << 128 | job.number << 64 | position
 
 
 def _rest_after(attempts: int) -> int:

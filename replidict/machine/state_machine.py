@@ -88,7 +88,7 @@ class StateMachine(KeyMap):
         self.sessions = dict(sorted(outcomes, key=lambda pair: pair[1].used))
         self.kept = dict(kept)
         self.level = _LEVEL.decode(self.kept["level"]) if "level" in self.kept else 1
-        self.coordination.load(self.kept, lambda: {item.position: key for key, item in self.items.items()})
+        self.coordination.load(self.kept, self.items)
         self.applied_index = index
         self._changes = Changes()
         self.take_told()
@@ -106,11 +106,13 @@ class StateMachine(KeyMap):
         taken = self._changes
         taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
-        if self.coordination.dirty:
-            taken.kept.update(self.coordination.changed_rows)
-            self.coordination.dirty.clear()
-            taken.requests = tuple(self.coordination.requests)
-            self.coordination.requests.clear()
+        coordination = self.coordination
+        if coordination.dirty or coordination.queues.dirty_jobs:
+            taken.kept.update(coordination.changed_rows)
+            taken.requests = tuple(coordination.requests)
+            coordination.dirty.clear()
+            coordination.queues.dirty_jobs.clear()
+            coordination.requests.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.kept)
         for name, data in taken.kept.items():
@@ -389,9 +391,9 @@ class StateMachine(KeyMap):
         series = self.coordination.queues.begin(op.prefix, jobs=True)
         number, key = self._next(op.prefix, series)
         self._store(key, encode_key(key), op.value)
-        queues = self.coordination.queues
-        queues.note(op.prefix, series.with_last(number, None)[0])
-        queues.add(op.prefix, number, self.items[key].position, op.priority, op.rest_ms)
+        queues, position = self.coordination.queues, self.items[key].position
+        queues.note(op.prefix, series._replace(last=number, since=series.since or position))
+        queues.add(op.prefix, number, position, op.priority, op.rest_ms)
         return number
 
     def _finish_job(self, op: cmd.FinishJob) -> cmd.Result:

@@ -6,8 +6,9 @@ from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
+import msgspec
 from typing_extensions import override
 
 from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
@@ -166,7 +167,7 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
 Returned = TypeVar("Returned")
 
 
-class Prepared(NamedTuple):
+class Prepared(msgspec.Struct, frozen=True, gc=False):
     """An operation, its approximate size in bytes, and an operation to apply right before it (see `Write`)."""
 
     operation: cmd.Operation

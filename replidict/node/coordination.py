@@ -81,20 +81,20 @@ class HeldLease:
 
     def __init__(self, lease: int, ttl: float, users: Users) -> None:
         self.id, self.ttl, self.users = lease, ttl, users
-        self.counts_from = float("-inf")  # when the last acknowledged renewal was sent, on this machine's clock
+        self.count_from(float("-inf"))
         self.granted = False
         self.lost = SetOnce()
         self.why = ""
+        """Why the lease was lost, or an empty str. This is set right before `lost`."""
 
-    @property
-    def until(self) -> float:
-        """The local time at which the lease is considered lost (rule 2)."""
-        return self.counts_from + self.ttl * (1 - CLOCK_DRIFT)
-
-    @property
-    def renewal(self) -> float:
-        """The time on this machine's clock at which the lease should be renewed. Only a lease with users is renewed."""
-        return self.counts_from + self.ttl * RENEW_AFTER
+    def count_from(self, sent: float) -> None:
+        """Count the ttl from the time `sent`, at which the last acknowledged renewal was sent. All of these times are
+        on this machine's clock."""
+        self.counts_from = sent
+        self.until = sent + self.ttl * (1 - CLOCK_DRIFT)
+        """When the lease is considered lost (rule 2)."""
+        self.renewal = sent + self.ttl * RENEW_AFTER
+        """When the lease should be renewed. Only a lease with users is renewed."""
 
 
 class HeldLeases:
@@ -162,7 +162,7 @@ class HeldLeases:
         lease = self._shared.get(ttl)
         if lease is not None and (lease.users or self._engine.clock() < lease.counts_from + REUSE_BEFORE * ttl):
             lease.users[number] = tell
-            if not lease.lost.is_set() or lease.users.pop(number, None) is None:
+            if not lease.why or lease.users.pop(number, None) is None:
                 if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
                     self.changed = True
                 return lease
@@ -198,7 +198,7 @@ class HeldLeases:
 
     def check(self, lease: HeldLease) -> None:
         """Raise `LeaseLost` if the lease may have ended."""
-        if lease.lost.is_set():
+        if lease.why:
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {lease.why}")
         if self._engine.clock() >= lease.until:
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_NOT_RENEWED}")
@@ -251,7 +251,7 @@ class HeldLeases:
 
     def acknowledged(self, lease: HeldLease, sent: float) -> None:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
-        lease.counts_from = max(lease.counts_from, sent)  # do this first: `end_overdue` may run in another thread
+        lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
         lease.granted = True
         self._look(lease.id)  # if the answer is late, the lease may already have ended
         self.due = min(self.due, lease.renewal)
@@ -293,7 +293,7 @@ class HeldLeases:
     def elapse(self, seconds: float) -> None:
         """For tests: pretend that the last renewals were sent `seconds` earlier."""
         for lease in list(self._held.values()):
-            lease.counts_from -= seconds
+            lease.count_from(lease.counts_from - seconds)
         self.due = float("-inf")
 
     def on_rows_changed(self, names: Iterable[str]) -> None:
@@ -571,7 +571,7 @@ class LockRequests:
 
     def check(self, request: LockRequest) -> None:
         """Raise `LockLost` if the lock may already belong to another holder."""
-        if request.state is HELD:
+        if request.answer is HELD and not request.over:
             try:
                 self._leases.check(request.lease)
             except LeaseLost as error:
