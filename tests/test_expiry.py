@@ -331,21 +331,21 @@ def test_a_restart_pauses(tmp_path: Path) -> None:
 def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """Granting a lease or taking a lock does not look at unrelated leases."""
     d, looked_at = nodes[0], set()
-    until: Any = HeldLease.__dict__["until"]
 
-    def counted(lease: HeldLease) -> float:
-        looked_at.add(lease.id)
-        return float(until.fget(lease))
+    def counted(lease: HeldLease, name: str) -> Any:
+        if name == "until":
+            looked_at.add(lease.id)
+        return object.__getattribute__(lease, name)
 
     leases = [d.lease(900) for _ in range(50)]
     with d.lock("before", ttl=900):
         d.barrier()
-        monkeypatch.setattr(HeldLease, "until", property(counted))
+        monkeypatch.setattr(HeldLease, "__getattribute__", counted)
         leases.append(d.lease(900))
         with d.lock("after", ttl=900):
             pass
         d._host.node.call(lambda: None).result()
-        assert len(looked_at) < 5
+        assert 0 < len(looked_at) < 5
     for lease in leases:
         lease.revoke()
 

@@ -175,7 +175,7 @@ def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monke
         return write(node, *arguments)
 
     with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
-        patch.setattr(calls, "write", write_too_late)
+        patch.setattr("replidict.api.queues.write", write_too_late)
         job.give_back(delay=3600)
     for again in (job.done, job.give_back):
         with pytest.raises(LeaseLost, match="was lost to another worker before"):
@@ -202,10 +202,10 @@ def test_the_end_of_a_job_can_be_repeated(
         write(*unanswered.pop())
         return write(*arguments)
 
-    monkeypatch.setattr(calls, "write", write_without_answer)
+    monkeypatch.setattr("replidict.api.queues.write", write_without_answer)
     with pytest.raises(OutcomeUnknown):
         getattr(job, first)()
-    monkeypatch.setattr(calls, "write", write_both if late else write)
+    monkeypatch.setattr("replidict.api.queues.write", write_both if late else write)
     if not late:
         write(*unanswered.pop())
     with nullcontext() if first == second else pytest.raises(LeaseLost):
@@ -217,7 +217,7 @@ def test_the_end_of_a_job_can_be_repeated(
 def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the outcome of `give_back` is unknown, the end of the `with` block gives the job back, too."""
     with jobs.get() as job, monkeypatch.context() as patched:
-        patched.setattr(calls, "write", Mock(side_effect=OutcomeUnknown("no majority")))
+        patched.setattr("replidict.api.queues.write", Mock(side_effect=OutcomeUnknown("no majority")))
         with pytest.raises(OutcomeUnknown):
             job.give_back()
     assert jobs.get(timeout=60).value == "x"

@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.machine.queues import UNSEEN, key_of
+from replidict.machine.queues import NUMBER_LIMIT, UNSEEN, key_of
 from tests.storage_support import put
 from tests.test_coordination import Log
+from tests.test_state_machine import perform, reloaded
 
 PREFIX = "jobs/"
 LEASES = [1, 2]
@@ -163,6 +164,38 @@ def _answer(log: Log, kind: str, given_: list[Any]) -> object:
         case _:
             log.reload()
     return result.partition(":")[0] if isinstance(result, str) else result
+
+
+ENTRIES = st.sampled_from([1, 2, 3, 9, NUMBER_LIMIT - 1]).map(lambda number: encode_key(key_of(PREFIX, number)))
+OPERATIONS = st.one_of(
+    st.builds(cmd.PutJob, st.just(PREFIX), st.just(encode(0)), st.sampled_from([0, 0, -1]), st.sampled_from([0, 0, 5])),
+    st.builds(cmd.TakeJob, st.just(PREFIX), REQUESTS, st.just(1), st.booleans()),
+    st.builds(cmd.GiveBackJob, REQUESTS, st.sampled_from([0, UNSEEN])),
+    st.builds(cmd.Put, ENTRIES, st.just(encode(0))),
+    st.builds(cmd.Delete, ENTRIES),
+    ENTRIES.map(lambda key: cmd.Transact([], [cmd.Delete(key), cmd.Put(key, encode(1))])),
+    st.sampled_from([cmd.AdoptEntries(PREFIX, True), cmd.DeletePrefix(PREFIX), cmd.Clear()]),
+)
+
+
+@settings(max_examples=500, deadline=None, derandomize=True)
+@given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
+def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:
+    """Most jobs have no row. Still, a restarted node has exactly the same jobs, whoever has stored their keys."""
+    machine = Log().machine
+    perform(machine, cmd.OpenLease(1, TTL))
+    for batch in batches:
+        perform(machine, *batch)
+        machine.take_changes()
+        assert reloaded(machine).coordination.queues.jobs == machine.coordination.queues.jobs
+
+
+def test_an_ordinary_job_has_no_row() -> None:
+    log = Log()
+    for priority in (0, 1, 0):
+        log.perform(cmd.PutJob(PREFIX, encode(0), priority, 0))
+    log.machine.take_changes()
+    assert [name for name in log.machine.kept if name.startswith("job:")] == ["job:2"]
 
 
 def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:

@@ -214,7 +214,7 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
         images = count()
 
         def rows(node: Rig) -> int:
-            return node.connection.execute("SELECT count(*) FROM state").fetchone()[0]
+            return int(node.connection.execute("SELECT count(*) FROM state").fetchone()[0])
 
         def check(expected: int) -> None:
             assert rows(one) == expected

@@ -9,9 +9,11 @@ from replidict.aio.calls import AsyncInternals, Taking
 from replidict.aio.coordination import obtain
 from replidict.aio.watch import WaitingIterator
 from replidict.api.internals import K, V
-from replidict.api.queues import OpenQueue, TakenJob, nothing_taken, patience_for
+from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, patience_for
 from replidict.api.streams import Entry, EntryReader, OpenStream, adopting, after_of
 from replidict.api.transaction import Transaction
+from replidict.errors import NotCommitted
+from replidict.machine import commands as cmd
 
 # -- streams ----------------------------------------------------------------------------------------------------------
 
@@ -75,13 +77,22 @@ class Job(TakenJob[V]):
     def done(self, t: Transaction[Any, Any] | None = None) -> Coroutine[Any, Any, None] | None:
         """Remove the job: `await job.done()`, or `job.done(t)` with a transaction. See `replidict.Job.done`."""
         if t is None:
-            return self._dict._calls.make(self._done(self._dict._timeout))
+            return self._end(cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
         self._finish_with(t)
         return None
 
     async def give_back(self, delay: float = 0.0) -> None:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        await self._dict._calls.make(self._give_back(delay, self._dict._timeout))
+        await self._end(self._giving_back(delay), GIVEN_BACK)
+
+    async def _end(self, operation: cmd.Operation, how: str) -> None:
+        if (sent := self._before_ending(how)) is not None:
+            try:
+                result = await self._dict._calls.write(operation, 64, self._dict._timeout)
+            except NotCommitted as error:
+                self._after_ending(how, sent, error)
+            else:
+                self._after_ending(how, sent, result)
 
     async def __aenter__(self) -> Self:
         return self

@@ -19,7 +19,7 @@ from replidict.errors import (
 from replidict.machine.coordination import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
 from replidict.node.calls import Returned, rounded
-from replidict.node.coordination import ASKED, HELD, REFUSED, WAITING, LockRequest, Wanted
+from replidict.node.coordination import ASKED, HELD, OVER, WAITING, LockRequest, RequestState, Wanted
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write, result_of
 from replidict.threads import Latch, WaitLock, in_node_thread
@@ -210,7 +210,7 @@ def check_given_back(held: Held, write: Write) -> None:
 
 # -- lock waiting -----------------------------------------------------------------------------------------------------
 #
-# The functions that request a lock and wait for it. Threads and coroutines share `acquire_steps`.
+# The functions that request a lock and wait for it.
 
 
 class Patience:
@@ -248,11 +248,35 @@ def obtain(
     wait: bool = True,
     patience: Patience | None = None,
 ) -> Held | None:
-    """Request a lock and wait in this thread until it is granted. See `acquire_steps`."""
+    """Request a lock and wait in this thread until it is granted. This does the same as running `acquire_steps`, but
+    without the generator, which would make each job of a queue cost a twentieth more."""
     if in_node_thread():
         raise waits_for_itself(NotCommitted, f"the lock {wanted.name!r} was not requested, and is not held")
     patience = patience or Patience()
-    return make_waits(node, acquire_steps(node, d, wanted, seconds, wait, patience.ring), patience)
+    deadline = None if seconds is None else node.clock() + seconds
+    while True:
+        request = node.locks.request(wanted, patience.ring)
+        try:
+            node.locks.ask(request, wanted, wait)
+            while (state := request.state) is ASKED or state is WAITING:
+                if not patience.wait(node, None if deadline is None else max(deadline - node.clock(), 0.0)):
+                    break
+            if state is HELD:
+                return Held(node, request, d)
+            if not _asks_again(request, state):
+                node.locks.withdraw(request)
+                return None
+        except BaseException:
+            node.locks.withdraw(request)
+            raise
+
+
+def _asks_again(request: LockRequest, state: RequestState) -> bool:
+    """Whether a request that was not granted has only lost its lease. It is then repeated with a new lease, and goes to
+    the back of the queue. If the request has failed, raises its error."""
+    if state is OVER and request.error is not None:
+        raise request.error
+    return state is OVER
 
 
 def make_waits(node: LocalNode, waits: Generator[float | None, bool, Returned], patience: Patience) -> Returned:
@@ -273,7 +297,7 @@ def acquire_steps(
     """Request a lock and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is False, the
     request is refused unless the lock is free. The dict `d` is kept open while the lock is held.
 
-    This is a generator, so that threads and coroutines can share it. Each time it yields, the caller must wait until
+    This is a generator, for coroutines and for transactions. Each time it yields, the caller must wait until
     `ring` is called. The yielded value is the timeout for that wait, in seconds (None: no limit). The caller then sends
     True if `ring` was called in time, or False if it was not.
 
@@ -281,28 +305,22 @@ def acquire_steps(
     lock is granted, the request is withdrawn. Raises the error that stopped the node, or `ReplidictError` if the name
     belongs to another kind of lock.
     """
-    clock = node.clock
-    deadline = None if seconds is None else clock() + seconds
+    deadline = None if seconds is None else node.clock() + seconds
     while True:
         request = node.locks.request(wanted, ring)
         try:
             node.locks.ask(request, wanted, wait)
             while (state := request.state) is ASKED or state is WAITING:
-                left = None if deadline is None else max(deadline - clock(), 0.0)
-                if not (yield left):
-                    node.locks.withdraw(request)
-                    return None
+                if not (yield None if deadline is None else max(deadline - node.clock(), 0.0)):
+                    break
             if state is HELD:
                 return Held(node, request, d)
+            if not _asks_again(request, state):
+                node.locks.withdraw(request)
+                return None
         except BaseException:
             node.locks.withdraw(request)
             raise
-        if state is REFUSED:
-            node.locks.withdraw(request)
-            return None
-        if request.error is not None:
-            raise request.error
-        # The request's lease was lost. Retry with a new lease; the new request goes to the back of the queue.
 
 
 def check_flag(value: object, name: str) -> None:

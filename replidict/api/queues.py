@@ -14,7 +14,7 @@ from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import value_of
 from replidict.node.arguments import encoded_value, seconds_of, ttl_of
-from replidict.node.calls import Prepared, Steps, rounded
+from replidict.node.calls import Prepared, Steps, rounded, write
 from replidict.node.coordination import JOB, JobRequest, Wanted, milliseconds
 from replidict.node.local_node import LocalNode
 
@@ -114,41 +114,44 @@ class TakenJob(Unpicklable, Generic[V]):
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 
-    def _ending(self, operation: cmd.Operation, seconds: float, how: str) -> Steps[None]:
-        """Run the operation that finishes the job or gives it back. `how` says which: `FINISHED` or `GIVEN_BACK`.
+    def _before_ending(self, how: str) -> str | None:
+        """Prepare to finish the job or give it back. `how` says which: `FINISHED` or `GIVEN_BACK`. Returns None if that
+        has already been done. Otherwise, the caller must send the command and pass this result to `_after_ending`.
 
-        Repeating the same operation does nothing. Raises `LeaseLost` if the job was lost, or on an attempt to finish a
-        job that was given back, or vice versa.
+        Raises `LeaseLost` if the job was lost, or on an attempt to finish a job that was given back, or vice versa.
         """
-        if not self._ended and (self._open or self.lost.is_set()):
-            self._check()
-            node, request, sent = self._held._node, self._request, self._sent
-            self._sent = sent if sent == GIVEN_BACK else how
-            request.finishing = True  # keeps the node from reporting the job as lost when it ends
-            try:
-                had_job = (yield Prepared(operation, 64), seconds) is not None
-            except LeaseLost:
-                had_job = False
-            except NotCommitted:
-                self._sent, request.finishing = sent, bool(sent)
-                raise
-            if had_job:
-                self._ended = how
-            elif sent and request.lease.id in node.machine.coordination.leases.open:
-                self._ended = sent  # an earlier command with an unknown outcome was applied after all
-            else:
-                self._ended = LOST
-            node.locks.forget(request)
+        if self._ended or not (self._open or self.lost.is_set()):
+            self._check_ended(how)
+            return None
+        self._check()
+        sent = self._sent
+        self._sent = sent if sent == GIVEN_BACK else how
+        self._request.finishing = True  # keeps the node from reporting the job as lost when it ends
+        return sent
+
+    def _after_ending(self, how: str, sent: str, answer: cmd.Result | NotCommitted) -> None:
+        """Handle the command's result or error. `sent` is what `_before_ending` returned."""
+        node, request = self._held._node, self._request
+        if isinstance(answer, bool):
+            self._ended = how
+        elif isinstance(answer, NotCommitted) and not isinstance(answer, LeaseLost):
+            self._sent, request.finishing = sent, bool(sent)
+            raise answer
+        elif sent and request.lease.id in node.machine.coordination.leases.open:
+            self._ended = sent  # an earlier command with an unknown outcome was applied after all
+        else:
+            self._ended = LOST
+        node.locks.forget(request)
+        if self._ended != how:
+            self._check_ended(how)
+
+    def _check_ended(self, how: str) -> None:
         ended = self._ended or self._sent
         if ended != how:
-            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now")
+            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now") from None
 
-    def _done(self, seconds: float) -> Steps[None]:
-        return self._ending(cmd.FinishJob(self._job.item.key, self._request.number), seconds, FINISHED)
-
-    def _give_back(self, delay: float, seconds: float) -> Steps[None]:
-        rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
-        return self._ending(cmd.GiveBackJob(self._request.number, rest_ms), seconds, GIVEN_BACK)
+    def _giving_back(self, delay: float) -> cmd.GiveBackJob:
+        return cmd.GiveBackJob(self._request.number, milliseconds(seconds_of(delay, "delay")) if delay else 0)
 
     def __repr__(self) -> str:
         state = ", lost" if self.lost.is_set() else "" if self._open else ", over"
@@ -205,7 +208,7 @@ class Job(TakenJob[V]):
             ['small/cat.jpg']
         """
         if t is None:
-            self._dict._run(self._done(self._dict._timeout))
+            self._end(cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
         else:
             self._finish_with(t)
 
@@ -219,7 +222,16 @@ class Job(TakenJob[V]):
             ValueError: `delay` is not a number of seconds.
             LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
         """
-        self._dict._run(self._give_back(delay, self._dict._timeout))
+        self._end(self._giving_back(delay), GIVEN_BACK)
+
+    def _end(self, operation: cmd.Operation, how: str) -> None:
+        if (sent := self._before_ending(how)) is not None:
+            try:
+                result = write(self._held._node, operation, 64, self._dict._timeout)
+            except NotCommitted as error:
+                self._after_ending(how, sent, error)
+            else:
+                self._after_ending(how, sent, result)
 
     def __enter__(self) -> Self:
         return self

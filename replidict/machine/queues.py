@@ -391,8 +391,9 @@ class QueueTable:
         self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series}
         if since := {prefix: each.since for prefix, each in self.series.items() if each.since}:
             for key, item in items.items():
-                if type(key) is str and (prefix := key[:-DIGITS]) in since and item.position >= since[prefix]:
-                    if (number := number_in(prefix, key)) is not None:
+                if type(key) is str and (prefix := key[:-DIGITS]) in since:
+                    number = number_in(prefix, key)
+                    if number is not None and item.position >= since[prefix]:
                         self.jobs[item.position] = JobRecord(prefix, number, 0)
         self.jobs.update((position, msgspec.msgpack.decode(data, type=JobRecord)) for position, data in jobs)
         for position, job in self.jobs.items():

@@ -9,8 +9,8 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import Enum
-from functools import partial
 from math import ceil
+from types import MethodType
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -390,6 +390,7 @@ class LockRequest:
     whenever its state changes later."""
 
     lease: HeldLease
+    asked: Write
     owner: _Owner | None = None
     what = "lock"
     """What is requested, for error texts and the log."""
@@ -442,7 +443,7 @@ JOB = -1
 """In a request for a job, `Wanted.permits` has this value, and `Wanted.name` is the prefix of the queue."""
 
 
-class GivenJob(msgspec.Struct, frozen=True):
+class GivenJob(msgspec.Struct, frozen=True, gc=False):
     """A job, as it was when its request was granted."""
 
     number: int
@@ -516,11 +517,10 @@ class LockRequests:
         """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
         error that stopped it."""
         self._requests[request.number] = request
-        request.lease = self._leases.for_lock(wanted.ttl, request.number, partial(self._lose, request))
-        sent = self._engine.clock()
+        # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
+        request.lease = self._leases.for_lock(wanted.ttl, request.number, MethodType(self._lose, request))
         operation, size = request.asking(wanted, wait, self.holder)
-        write = Write(operation, size, _nothing)
-        write.done = partial(self._answered, request, write, sent)
+        request.asked = write = Write(operation, size, MethodType(self._answered, request))
         self._proposals.submit(write)
 
     @property
@@ -651,7 +651,8 @@ class LockRequests:
                 )
                 self.withdraw(request)
 
-    def _answered(self, request: LockRequest, write: Write, sent: float) -> None:
+    def _answered(self, request: LockRequest) -> None:
+        write = request.asked
         write.done = _nothing  # breaks a reference cycle
         if request.over or request.answer is not ASKED:
             return  # the caller has given up
@@ -668,7 +669,7 @@ class LockRequests:
             request.woken()
             return
         if type(write.operation) is cmd.Acquire:
-            self._leases.acknowledged(request.lease, sent)
+            self._leases.acknowledged(request.lease, write.since)
         if result is False:
             request.answer = REFUSED
         elif result is None:
