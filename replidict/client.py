@@ -20,7 +20,7 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import encode
 from replidict.security import Security, is_loopback, is_same, split_address
 from replidict.storage import schema
-from replidict.storage.directory import Beginning
+from replidict.storage.directory import InitialState
 from replidict.threads import CallInThread, clock
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession
@@ -46,7 +46,7 @@ READ_BYTES = 256 * 1024
 MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_frame_bytes
 """Large enough for any answer, regardless of the node's `Options`."""
 
-Said = TypeVar("Said")
+Result = TypeVar("Result")
 
 _KINDS: dict[str, type[Exception]] = {"ValueError": ValueError} | {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
@@ -86,7 +86,7 @@ class Client:
         self._security = security
         self._closed: ReplidictError | None = None
         self._ids = 0
-        self._heard: deque[msg.Answer] = deque()
+        self._answers: deque[msg.Answer] = deque()
         deadline = clock() + timeout
         failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
         targets = _targets(address, host, port, deadline)
@@ -135,8 +135,8 @@ class Client:
         self.cluster_id, self.level = self._session.peer.cluster_id, self._session.peer.level
 
     def request(
-        self, make: Callable[[int, float], msg.Request], answer: type[Said], *, timeout: float | None = None
-    ) -> Said:
+        self, make: Callable[[int, float], msg.Request], answer: type[Result], *, timeout: float | None = None
+    ) -> Result:
         """Send a request, and return the answer, which must be of the type `answer`. Raises the error that the node
         reports."""
         request = self._send(make, timeout)
@@ -144,7 +144,7 @@ class Client:
         assert isinstance(said, answer)
         return said
 
-    def stream(self, make: Callable[[int, float], msg.Request], answer: type[Said]) -> Iterator[Said]:
+    def stream(self, make: Callable[[int, float], msg.Request], answer: type[Result]) -> Iterator[Result]:
         """Send a request that has several answers, all of the type `answer`, and yield them. Closing the generator
         early closes the client.
 
@@ -211,24 +211,24 @@ class Client:
         except BlockingIOError:
             pass
         except (OSError, WireError) as error:
-            if not self._heard:
+            if not self._answers:
                 self._give_up(request, f"lost before this was asked: {reason(error)}", NotCommitted)
-        if self._heard:
+        if self._answers:
             self._next(request, 0.0)
 
     def _next(self, request: msg.Request, deadline: float) -> msg.Answer:
         """Return the next answer to a request, or raise the error that it reports."""
         silent_at = clock() + SILENCE
-        while not self._heard:
+        while not self._answers:
             try:
                 self._receive(min(deadline, silent_at))
                 silent_at = clock() + SILENCE
             except TimeoutError:
                 self._give_up(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
-                if not self._heard:
+                if not self._answers:
                     self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
-        said = self._heard.popleft()
+        said = self._answers.popleft()
         if isinstance(said, msg.FailedAnswer):
             if not said.id:  # the node is disconnecting this client, and has not accepted the request
                 self._give_up(request, said.text, NotCommitted)
@@ -266,7 +266,7 @@ class Client:
         try:
             for event in self._session.receive(data):
                 if event is not OPENED:
-                    self._heard.append(event)  # type: ignore[arg-type]  # a client only gets answers
+                    self._answers.append(event)  # type: ignore[arg-type]  # a client only gets answers
         except WireError:
             self._flush(clock() + GRACE)  # the session may have queued an error message for the node
             raise
@@ -403,7 +403,7 @@ class Joiner:
     security: Security
     seconds: float
 
-    def join_cluster(self, node_id: str) -> Beginning:
+    def join_cluster(self, node_id: str) -> InitialState:
         """Join the cluster, and return the initial content of the new node's database.
 
         The request is retried until it succeeds, the cluster refuses it, or `seconds` have passed. Retrying is safe,
@@ -433,7 +433,7 @@ class Joiner:
                 raise kind(f"{address} can't join the cluster of {member}: {error}") from error
             else:
                 logger.info("%s: admitted by %s to a cluster of %s", address, member, ", ".join(said.voters))
-                return Beginning(
+                return InitialState(
                     said.cluster_id,
                     node_id,
                     schema.Members(said.index, said.voters, said.learners, said.node_ids, said.readers),

@@ -167,7 +167,7 @@ def leave_signals_to_others() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP, signal.SIGINT, signal.SIGTERM])
 
 
-def _hear_uwsgi(uwsgi: Any) -> None:
+def _hook_uwsgi(uwsgi: Any) -> None:
     """Make uWSGI call `_forked` in each worker (rule 1)."""
     if uwsgi.masterpid():  # without a master process, `uwsgidecorators` can't be imported
         with suppress(ImportError):
@@ -188,4 +188,4 @@ if sys.platform != "win32":  # Windows has no fork
         before=lambda: _no_fork.acquire(), after_in_parent=lambda: _no_fork.release(), after_in_child=_forked
     )
 if "uwsgi" in sys.modules:
-    _hear_uwsgi(sys.modules["uwsgi"])
+    _hook_uwsgi(sys.modules["uwsgi"])

@@ -26,7 +26,7 @@ from replidict.threads import OWN_THREADS, Latch, await_exit, own_thread_name
 # 2. `LogWriter.join` waits for the thread only for a limited time, because a handler may block.
 
 
-_PATIENCE = 1.0  # the maximum time that `join` waits, in seconds
+_JOIN_TIMEOUT = 1.0  # the maximum time that `join` waits, in seconds
 
 LINES_MAX = 10_000
 """The maximum number of queued lines. Further lines are dropped and counted, so that the queue can't use up all memory
@@ -94,7 +94,7 @@ class LogWriter:
 
     def join(self) -> None:
         """Wait up to a second for the thread to end. Call `finish` first. Does nothing when called from that thread."""
-        if self._thread.is_alive() and threading.get_ident() != self._thread.ident and self._over.wait(_PATIENCE):
+        if self._thread.is_alive() and threading.get_ident() != self._thread.ident and self._over.wait(_JOIN_TIMEOUT):
             await_exit(self._thread)
 
     def _run(self) -> None:
@@ -147,30 +147,30 @@ class LogThrottle:
     def __init__(self, me: str) -> None:
         self._me = me
         # for each key and level: when its minute ends, how many lines were logged, and how many were left out
-        self._said: dict[tuple[str, int], tuple[float, int, int]] = {}
+        self._counts: dict[tuple[str, int], tuple[float, int, int]] = {}
 
     def log(self, key: str, now: float, text: str, level: int = logging.WARNING, most: int = 1) -> None:
         """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
-        if (key, level) not in self._said and len(self._said) >= KEYS_MAX:
+        if (key, level) not in self._counts and len(self._counts) >= KEYS_MAX:
             key = "other hosts"
         known = key, level
-        until, lines, left_out = self._said.get(known, (now, 0, 0))
+        until, lines, left_out = self._counts.get(known, (now, 0, 0))
         if now >= until:
             self._report(known)
             until, lines, left_out = now + INTERVAL, 0, 0
         if lines < most:
-            self._said[known] = until, lines + 1, left_out
+            self._counts[known] = until, lines + 1, left_out
             logger.log(level, "%s: %s", self._me, text)
         else:
-            self._said[known] = until, lines, left_out + 1
+            self._counts[known] = until, lines, left_out + 1
 
     def tick(self, now: float) -> None:
         """Log how many lines were left out, for each key whose minute is over."""
-        for known, (until, _, _) in list(self._said.items()):
+        for known, (until, _, _) in list(self._counts.items()):
             if now >= until:
                 self._report(known)
 
     def _report(self, known: tuple[str, int]) -> None:
-        _, _, left_out = self._said.pop(known, (0.0, 0, 0))
+        _, _, left_out = self._counts.pop(known, (0.0, 0, 0))
         if left_out:
             logger.log(known[1], "%s: %d more like that about %s within a minute", self._me, left_out, known[0])

@@ -99,7 +99,7 @@ class Parts:
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)
         self.follower = Follower(
-            state, outbox, log, self.elections, self.read_index.heard_leader, self.digest_comparison
+            state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.reconfiguration = Reconfiguration(

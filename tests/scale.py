@@ -28,7 +28,7 @@ from replidict.machine.codec import encode, encode_key
 from replidict.node.proposals import Write
 from replidict.node.reads import Read
 from replidict.storage import schema
-from replidict.storage.directory import Beginning
+from replidict.storage.directory import InitialState
 from replidict.testing.simulator import network
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine, World
 
@@ -46,9 +46,9 @@ class Far(World):
         self.network.delay = (round_trip / 2, round_trip / 2 * 1.1)
 
     @override
-    def founding(self, addresses: list[str]) -> Beginning:
+    def founding(self, addresses: list[str]) -> InitialState:
         members = schema.Members(0, sorted(self.voters), sorted(self.readers), readers=sorted(self.readers))
-        return Beginning(CLUSTER_ID, self.new_identity(), members)
+        return InitialState(CLUSTER_ID, self.new_identity(), members)
 
     @property
     def leader(self) -> Machine | None:

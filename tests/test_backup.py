@@ -374,7 +374,7 @@ def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, mon
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes check all the time whether a snapshot is due, and the newest one is always old enough."""
-    monkeypatch.setattr(backups, "LOOK_EVERY", 0.005)
+    monkeypatch.setattr(backups, "POLL_INTERVAL", 0.005)
     monkeypatch.setattr(backups, "EVERY", 0.0)
 
 
@@ -438,7 +438,7 @@ def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest
 def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change, a snapshot is due once the newest is half an hour old, even if another process took that."""
     with monkeypatch.context() as patch:
-        patch.setattr(backups, "LOOK_EVERY", 0.005)
+        patch.setattr(backups, "POLL_INTERVAL", 0.005)
         with ReplicatedDict[Any, Any](tmp_path / "d") as d:
             d["k"] = 1
             wait_until(lambda: len(kept(tmp_path / "d")) == 1, "the first is taken")

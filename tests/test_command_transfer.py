@@ -125,7 +125,7 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
 
 def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pager that shows the first page for minutes doesn't keep the node waiting, and still gets everything."""
-    monkeypatch.setattr(transfer, "PATIENCE", 0.01)
+    monkeypatch.setattr(transfer, "PIPE_TIMEOUT", 0.01)
     ours, theirs = os.pipe()
     with open(theirs, "w") as standard, open(ours, "rb") as pager:
         monkeypatch.setattr(sys, "stdout", standard)
@@ -141,7 +141,7 @@ def test_a_reader_that_pauses_gets_everything(monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_slow_reader_keeps_no_node_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """A reader that never pauses for long, but is slow, doesn't keep the node waiting either."""
-    monkeypatch.setattr(transfer, "PATIENCE", 0.1)
+    monkeypatch.setattr(transfer, "PIPE_TIMEOUT", 0.1)
     ours, theirs = os.pipe()
     written = threading.Event()
 

@@ -186,7 +186,7 @@ def test_a_change_larger_than_a_part_stays_whole(nodes: list[Dict], monkeypatch:
 def test_progress_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that watches keys without changes still learns the current revision. So it doesn't have to ask for old
     changes when it continues with another node."""
-    monkeypatch.setattr(request_handler, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(request_handler, "CHECK_INTERVAL", 0.05)
     with connected(address(nodes[0])) as client:
         parts = client.stream(lambda i, t: WatchRequest(i, t, encode_key("quiet"), None, None), EventsAnswer)
         assert isinstance(first := next(parts), EventsAnswer) and first.revision == 0

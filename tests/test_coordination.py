@@ -39,7 +39,7 @@ class Log:
 
     def _take_changes(self) -> Changes:
         self.changes = changes = self.machine.take_changes()
-        told = [*chain(*self.machine.take_told())]
+        told = [*chain(*self.machine.take_events())]
         if not changes.cleared and not changes.deleted:
             assert told == changes.rows
         self.expired = {change.revision for change in told if change.kind == "expire"}

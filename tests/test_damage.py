@@ -233,7 +233,7 @@ def test_a_full_disk_refuses_increments(tmp_path: Path, monkeypatch: pytest.Monk
 
 def test_a_delete_does_not_wait_for_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While the disks of a cluster are full, a value waits a moment for room before it is refused. A delete doesn't."""
-    monkeypatch.setattr(proposals, "ROOM_PATIENCE", 1e9)
+    monkeypatch.setattr(proposals, "ROOM_WAIT_HEARTBEATS", 1e9)
     with ReplicatedDict[str, int](tmp_path) as d:
         d["a"] = 1
         monkeypatch.setattr(Forwarding, "alone", False)

@@ -18,7 +18,7 @@ import yaml
 from kubernetes_validate import validate
 
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
-from replidict.server.open_node import FAREWELL
+from replidict.server.open_node import REVOKE_TIMEOUT
 from tests.clusters import wait_until
 from tests.serving import ROOT, Serve, all_closed, code, curl, run
 from tests.test_http_serve import is_ready, ports
@@ -194,5 +194,5 @@ def test_a_pod_that_stops_still_serves_for_a_while() -> None:
     """A pod goes on serving until the service sends it no more connections. Then it has enough time to stop."""
     command, seconds = POD["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
     assert command == "sleep"
-    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + 2 * FAREWELL
+    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + 2 * REVOKE_TIMEOUT
     assert needed < POD["terminationGracePeriodSeconds"]

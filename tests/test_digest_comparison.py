@@ -87,7 +87,7 @@ def test_two_that_differ_go_on_and_say_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If two nodes differ, neither can know which is right. Both keep running, and an error is logged."""
-    monkeypatch.setattr(digest_comparison, "PATIENCE", 0.1)
+    monkeypatch.setattr(digest_comparison, "WARN_AFTER", 0.1)
     with cluster(tmp_path, 2) as nodes:
         misapply(nodes[1])
         nodes[0]["key"] = "right"

@@ -172,7 +172,7 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
         lie = MembersAre(1, 10**6, ["n9:7000"], [], {}, [])
         for engine in (leader.node.engine, follower.node.engine):
             before = engine.state.members
-            engine.hear_from_non_member(lie)
+            engine.on_non_member(lie)
             assert engine.state.members == before
         alone = follower.node.engine
         for machine in cluster.machines.values():
@@ -180,4 +180,4 @@ def test_who_has_a_leader_believes_no_stranger() -> None:
                 machine.crash()
         until(cluster, lambda: not alone.elections.leader_is_alive(), "it has no leader")
         with pytest.raises(RemovedError):
-            alone.hear_from_non_member(lie)
+            alone.on_non_member(lie)

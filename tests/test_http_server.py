@@ -307,7 +307,7 @@ def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog
     affected, and the log says why."""
     monkeypatch.setattr(server, "_log_throttle", LogThrottle("HTTP"))
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
-    monkeypatch.setattr(server, "TURNED_AWAY", 2)
+    monkeypatch.setattr(server, "MAX_REJECTED", 2)
     with clients(port, [GET] * 5) as within:
         assert {client.problem() for client in within} == {"key-absent"}
         with clients(port, [GET] * 2) as above:

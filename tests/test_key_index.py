@@ -137,7 +137,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     machine = holding(*(put(key, 1) for key in "abc"))
     pairs_in_order(machine, "", None, 1)  # builds the index
     machine.revision += 1
-    at_rest = machine._cover({"a": None})
+    at_rest = machine._overlay({"a": None})
 
     def finish() -> None:
         machine.items.pop("a", None)
@@ -192,9 +192,9 @@ def test_few_keys_of_many_are_removed_by_the_index() -> None:
         if indexed_first:
             pairs_in_order(machine, "", None, 1)
             machine.items = machine.readable = Large(machine.items)
-        machine.take_told()
+        machine.take_events()
         assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
-        told.append([change.key for change in chain(*machine.take_told())])
+        told.append([change.key for change in chain(*machine.take_events())])
     assert told[0] == told[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
 
 

@@ -197,7 +197,7 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
     met, sleep = threading.Event(), time.sleep
 
     def look_again(seconds: float) -> None:
-        if seconds == shared_node.LOOK_AGAIN:
+        if seconds == shared_node.RECONNECT_DELAY:
             met.set()
         sleep(seconds)
 

@@ -15,7 +15,7 @@ from replidict.protocol.peer_messages import (
     ReadIndexRequest,
     TimeoutNow,
 )
-from replidict.raft.read_index import PATIENCE
+from replidict.raft.read_index import ASK_ALL_AFTER
 from tests.raft_parts import TIMEOUT, Parts, a_node
 
 Answers = list[int | None]
@@ -119,7 +119,7 @@ def test_the_quickest_are_asked_first() -> None:
         assert a.read_index.due == float("inf")
         waiting = read(a)
         assert asked() == "c"
-        a.now += PATIENCE
+        a.now += ASK_ALL_AFTER
         late = read(a)
         assert asked() == "bc"
         confirm("b")

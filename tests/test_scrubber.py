@@ -62,18 +62,18 @@ def test_reading_is_limited(tmp_path: Path) -> None:
     """The scrubber reads in small pieces and no faster than the option allows. It rests between passes over a small
     file, seldom wakes an idle node, and is off if the option is 0."""
     with filled(tmp_path, 300, "x" * 2_000) as node, closing(Scrubbing(node)) as scrub:
-        assert scrub.next_deadline() == scrubber.REST
+        assert scrub.next_deadline() == scrubber.PASS_INTERVAL
         pieces, due = [], []
         while scrub.passes < 3:
             due.append(scrub.next_deadline())
             before = scrub.bytes
-            assert before <= RATE * (due[-1] - scrubber.REST) + 1
+            assert before <= RATE * (due[-1] - scrubber.PASS_INTERVAL) + 1
             scrub.steps()
             pieces.append(scrub.bytes - before)
             scrub.step()
             assert scrub.bytes == before + pieces[-1], "not before it is due"
         assert max(pieces) < PIECE_BYTES + 4_000 and len(pieces) > 30
-        assert scrub.now >= 3 * scrubber.REST and scrub.ended == scrub.now
+        assert scrub.now >= 3 * scrubber.PASS_INTERVAL and scrub.ended == scrub.now
         assert 3 * 300 * 2_000 < scrub.bytes < 3 * 420 * 2_500
         assert sum(later - earlier < 0.2 for earlier, later in pairwise(due)) <= 3, "all but the ends of passes"
         assert Scrubbing(node, 0).next_deadline() == float("inf")
@@ -207,7 +207,7 @@ def test_a_page_that_the_disk_has_changed_is_found(tmp_path: Path) -> None:
 def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the file of a running node is changed by hand, with a correct checksum, the node stops with an error that says
     why, and can't be opened again. `status` reports the scrubber's progress."""
-    monkeypatch.setattr(scrubber, "REST", 0.05)
+    monkeypatch.setattr(scrubber, "PASS_INTERVAL", 0.05)
     with ReplicatedDict[str, int](tmp_path, options=Options(scrub_bytes_per_second=10_000_000)) as d:
         d.update({f"key {number}": number for number in range(20)})
         node = host_of(d).node

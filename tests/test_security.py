@@ -156,7 +156,7 @@ def test_new_files_are_noticed(
 ) -> None:
     """An open node soon uses new certificate files. If they are incomplete or deleted, it goes on with the old
     certificates."""
-    monkeypatch.setattr(open_node, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(open_node, "POLL_INTERVAL", 0.01)
     certificates = Certificates(tmp_path)
     files = certificates.issue("node", "127.0.0.1", days=100)
     [address] = free_addresses(1)

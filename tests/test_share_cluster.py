@@ -122,7 +122,7 @@ def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
 
 def test_a_busy_process_hears_of_the_next_leader(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that is still receiving large values learns of a new leader as soon as it has received them."""
-    monkeypatch.setattr(attached_processes, "STANDING_EVERY", 1e9)
+    monkeypatch.setattr(attached_processes, "STATUS_INTERVAL", 1e9)
     with attached_to(nodes[0]) as d:
         leader = leader_of(nodes)
         d["a"] = 1

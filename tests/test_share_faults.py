@@ -76,7 +76,7 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
 def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
-    monkeypatch.setattr(attached_processes, "STANDING_EVERY", 0.0)
+    monkeypatch.setattr(attached_processes, "STATUS_INTERVAL", 0.0)
     with served(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
         suspended.setblocking(True)
         suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))

@@ -125,7 +125,7 @@ def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]
         found = perform(together, *operations)
         with mock.patch.object(state_machine, "transact_all", return_value=None):
             assert found == perform(alone, *operations)
-        assert [*chain(*together.take_told())] == [*chain(*alone.take_told())]
+        assert [*chain(*together.take_events())] == [*chain(*alone.take_events())]
         assert together.take_changes().rows == alone.take_changes().rows
         assert (together.items, together.revision, together.plain) == (alone.items, alone.revision, alone.plain)
         assert together.digest() == alone.digest()

@@ -501,7 +501,7 @@ def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
 def test_a_write_waits_for_a_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program that reads the file sometimes takes SQLite's write lock. The node's next commit waits for it, and does
     not fail."""
-    monkeypatch.setattr("replidict.storage.database.PATIENCE", 60.0)
+    monkeypatch.setattr("replidict.storage.database.BUSY_TIMEOUT", 60.0)
     with (
         rig(tmp_path) as node,
         closing(sqlite3.connect(node.file, isolation_level=None, check_same_thread=False)) as db,

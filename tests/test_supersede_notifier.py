@@ -63,7 +63,7 @@ def old(tmp_path: Path, stack: ExitStack) -> Old:
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an old member stop after one second without a leader, instead of five."""
-    monkeypatch.setattr(elections, "PATIENCE", 2)
+    monkeypatch.setattr(elections, "LEADERLESS_TIMEOUTS", 2)
 
 
 def said(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]:
@@ -118,7 +118,7 @@ def test_an_old_cluster_that_lives_goes_on(
 ) -> None:
     """If the recovery was a mistake, because a majority still has a leader, this majority goes on. All three nodes log
     it, and don't repeat it."""
-    monkeypatch.setattr(supersede_notifier, "TELL_EVERY", 0.01)
+    monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     living = [old.open(1), old.open(2)]
     leader_of(living)
     living[0]["k"] = "old"
@@ -149,7 +149,7 @@ def test_an_old_member_with_long_answers(
         raise ReplidictError(f"no. {len(asked)}\nforged " + "x" * 1_000_000)
 
     host_of(mad).node.engine.superseded.hear = answer  # type: ignore[method-assign]
-    monkeypatch.setattr(supersede_notifier, "TELL_EVERY", 0.01)
+    monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     old.open(0)
     wait_until(lambda: len(asked) > 50, "it was asked and answered")
     lines = said(caplog, logging.ERROR, "does not stop: no. ")
@@ -163,7 +163,7 @@ def test_another_cluster_at_an_old_address_is_left_alone(
 ) -> None:
     """If a node of another cluster has taken an old member's address, the founder leaves it alone, and logs that once.
     If the old member comes back to this address later, it is told to stop."""
-    monkeypatch.setattr(supersede_notifier, "LOOK_AGAIN_AFTER", (0.1, 0.1))
+    monkeypatch.setattr(supersede_notifier, "BACKOFF", (0.1, 0.1))
     caplog.set_level(logging.INFO)
     other = stack.enter_context(ReplicatedDict[str, int](tmp_path / "other", address=old.addresses[1]))
     other["k"] = 1

@@ -420,7 +420,7 @@ def test_a_late_call_of_the_lesser_address_counts(net: Net) -> None:
         seen = len(two.events)
         peer = one.wire._peers[two.address]
         old, peer.live = peer.live, None  # as if it had lost the connection
-        one.wire._tell_lost(two.address)
+        one.wire._report_lost(two.address)
         one.wire._dialing.call(peer, net.now + 1)
         net.run(lambda peer=peer: peer.calling is None)  # type: ignore[misc]
         assert (peer.live is not None) == late
@@ -515,6 +515,6 @@ def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -
     caplog.clear()
     for host in range(logging_thread.KEYS_MAX * 2):
         said.log(f"h{host}", 2000.0, "bad")
-    assert len(said._said) == logging_thread.KEYS_MAX + 1 == len(warnings(caplog))
+    assert len(said._counts) == logging_thread.KEYS_MAX + 1 == len(warnings(caplog))
     said.tick(3000.0)
-    assert said._said == {} and "1023 more like that about other hosts" in caplog.text
+    assert said._counts == {} and "1023 more like that about other hosts" in caplog.text

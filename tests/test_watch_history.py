@@ -56,10 +56,10 @@ class Model:
 class World:
     """A state machine and its history, a model of them, and readers, all driven by one list of commands."""
 
-    def __init__(self, entries: int, most_bytes: int, tell_at_most: int) -> None:
-        self.machine = StateMachine(DEFAULT_CODEC, tell_at_most)
+    def __init__(self, entries: int, most_bytes: int, max_clear_events: int) -> None:
+        self.machine = StateMachine(DEFAULT_CODEC, max_clear_events)
         self.history = History(self.machine, entries, most_bytes)
-        self.tell_at_most = tell_at_most
+        self.max_clear_events = max_clear_events
         self.model = Model()
         apply_next(self.machine, cmd.encode(cmd.OpenSession(b"0" * 16)))
 
@@ -91,7 +91,7 @@ class World:
                 return cmd.DeletePrefix(prefix)
         count = len(model.items)
         model.remove(list(model.items))
-        if count > self.tell_at_most:
+        if count > self.max_clear_events:
             model.told = [None if told else told for told in model.told]
         return cmd.Clear()
 
@@ -196,11 +196,11 @@ steps = st.one_of(
     st.sampled_from([700, 2_500, 1 << 20]),
     st.sampled_from([2, 1_000]),
 )
-def test_a_cursor_reads_all_or_raises(script: list[Any], entries: int, most_bytes: int, tell_at_most: int) -> None:
+def test_a_cursor_reads_all_or_raises(script: list[Any], entries: int, most_bytes: int, max_clear_events: int) -> None:
     """Whatever is written, dropped or installed, a cursor is woken for each change that it wants, and reads it once and
     in order, with its whole command and the previous values. If a change was lost, and only then, it raises
     `HistoryLost`."""
-    world = World(entries, most_bytes, tell_at_most)
+    world = World(entries, most_bytes, max_clear_events)
     readers: list[Reader] = []
     for name, *rest in script:
         if name == "batch":

@@ -110,7 +110,7 @@ class Host:
         self.on_message: Callable[[Node, Message], None] = lambda node, message: None
         self.identity_refusal, self.members_are = admit, farewell
         self.release_refusal = lambda address, release: None
-        self.hear_from_non_member, self.on_identity_conflict = self.members.append, self.denied.append
+        self.on_non_member, self.on_identity_conflict = self.members.append, self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append
         self.wire = TcpTransport(

@@ -187,7 +187,7 @@ class Calls:
             bell = self.bell()
             node.call(lambda: None, bell.ring, reads=True)
             if not await bell.wait(seconds):
-                raise node.not_shown(seconds)
+                raise node.copy_timeout(seconds)
         return self._host.node
 
     def bell(self) -> Bell:

@@ -9,7 +9,7 @@ from replidict.aio.calls import AsyncInternals, Taking
 from replidict.aio.coordination import obtain
 from replidict.aio.watch import WaitingIterator
 from replidict.api.internals import K, V
-from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, patience_for
+from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, wait_arguments
 from replidict.api.streams import Entry, EntryReader, OpenStream, adopting, after_of
 from replidict.api.transaction import Transaction
 from replidict.errors import NotCommitted
@@ -136,7 +136,7 @@ class Queue(OpenQueue[V]):
 
     async def _take(self, block: bool, timeout: float | None) -> Job[V]:
         calls = self._dict._calls
-        wait, seconds = patience_for(block, timeout, calls.timeout)
+        wait, seconds = wait_arguments(block, timeout, calls.timeout)
         node = await calls.copied()
         within = calls.timeout if seconds is None else min(seconds + 1.0, calls.timeout)
         await calls.make(adopting(node, self._prefix, True, within))

@@ -82,7 +82,7 @@ class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
         self._looking: Call[None] | None = None
         self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._bell.ring)
         if self._reader.wants_state:
-            self._begin_to_look()
+            self._start_snapshot()
 
     async def next(self, timeout: float | None = None) -> Change[K, V] | None:
         """Wait for the next change. If the call is cancelled, no change is lost: the next call returns it.
@@ -106,7 +106,7 @@ class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
     async def _wait(self, seconds: float | None) -> bool:
         if not self._reader.wants_state:
             return await super()._wait(seconds)
-        looking = self._looking or self._begin_to_look()  # a cancelled call may have left one pending
+        looking = self._looking or self._start_snapshot()  # a cancelled call may have left one pending
         # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
         if not looking.done() and not await super()._wait(None if self._node.copied else seconds):
             return False
@@ -115,6 +115,6 @@ class Watch(OpenWatch[K, V], WaitingIterator[Change[K, V]]):
             looking.result()
         return True
 
-    def _begin_to_look(self) -> Call[None]:
+    def _start_snapshot(self) -> Call[None]:
         self._looking = self._node.call(self._reader.look, self._bell.ring, reads=True)
         return self._looking

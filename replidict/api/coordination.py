@@ -15,8 +15,8 @@ from replidict.api.internals import Internals, K, Unpicklable, V
 from replidict.api.locks import (
     Held,
     Lock,
-    Patience,
     Semaphore,
+    Wakeup,
     give_back,
     is_held,
     make_waits,
@@ -201,7 +201,7 @@ class Leadership(Unpicklable):
     def __init__(self, d: Internals[Any, Any], wanted: Wanted, work: Callable[[Held], object]) -> None:
         self._node, self._wanted, self._work, self._timeout = d._host.node, wanted, work, d._timeout
         self._dict: object = d  # keeps the dict open until this candidate has stopped
-        self._patience = Patience()
+        self._wakeup = Wakeup()
         self._stopping, self._ended = Latch(), Latch()
         self._held: Held | None = None
         self.error: Exception | None = None
@@ -221,7 +221,7 @@ class Leadership(Unpicklable):
         released anyway. Thread-safe and idempotent.
         """
         self._stopping.set()
-        self._patience.end()
+        self._wakeup.end()
         held = self._held
         if held is not None:
             self._node.locks.end_work(held._request)
@@ -243,7 +243,7 @@ class Leadership(Unpicklable):
         pause = 0.0
         while not self._stopping.is_set:
             try:
-                held = obtain(self._node, self._dict, self._wanted, None, patience=self._patience)
+                held = obtain(self._node, self._dict, self._wanted, None, wakeup=self._wakeup)
             except ClosedError:
                 return
             except ReplidictError as error:
@@ -377,10 +377,10 @@ class Coordination(Internals[K, V]):
             >>> "workers/7" in d
             False
         """
-        seconds, node, patience = ttl_of(ttl), self._host.node, Patience()
+        seconds, node, wakeup = ttl_of(ttl), self._host.node, Wakeup()
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "no lease was requested")
-        return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, patience.ring), patience))
+        return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, wakeup.ring), wakeup))
 
     # -- locks --------------------------------------------------------------------------------------------------------
 

@@ -94,7 +94,7 @@ class Held(Unpicklable):
         """
         check_plain(callback, "on_lost", HAND_OVER)
         check_takes(callback, "on_lost")
-        self._node.locks.tell_when_lost(self._request, callback)
+        self._node.locks.call_when_lost(self._request, callback)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, token {self.token}{', lost' if self.lost.is_set() else ''}>"
@@ -213,7 +213,7 @@ def check_given_back(held: Held, write: Write) -> None:
 # The functions that request a lock and wait for it.
 
 
-class Patience:
+class Wakeup:
     """Lets a thread wait until another thread wakes it with `ring`, or ends the wait with `end`."""
 
     def __init__(self) -> None:
@@ -246,20 +246,20 @@ def obtain(
     seconds: float | None,
     *,
     wait: bool = True,
-    patience: Patience | None = None,
+    wakeup: Wakeup | None = None,
 ) -> Held | None:
     """Request a lock and wait in this thread until it is granted. This does the same as running `acquire_steps`, but
     without the generator, which would make each job of a queue cost a twentieth more."""
     if in_node_thread():
         raise waits_for_itself(NotCommitted, f"the lock {wanted.name!r} was not requested, and is not held")
-    patience = patience or Patience()
+    wakeup = wakeup or Wakeup()
     deadline = None if seconds is None else node.clock() + seconds
     while True:
-        request = node.locks.request(wanted, patience.ring)
+        request = node.locks.request(wanted, wakeup.ring)
         try:
             node.locks.ask(request, wanted, wait)
             while (state := request.state) is ASKED or state is WAITING:
-                if not patience.wait(node, None if deadline is None else max(deadline - node.clock(), 0.0)):
+                if not wakeup.wait(node, None if deadline is None else max(deadline - node.clock(), 0.0)):
                     break
             if state is HELD:
                 return Held(node, request, d)
@@ -279,12 +279,12 @@ def _asks_again(request: LockRequest, state: RequestState) -> bool:
     return state is OVER
 
 
-def make_waits(node: LocalNode, waits: Generator[float | None, bool, Returned], patience: Patience) -> Returned:
+def make_waits(node: LocalNode, waits: Generator[float | None, bool, Returned], wakeup: Wakeup) -> Returned:
     """Run a generator such as `acquire_steps` in this thread, waiting each time it yields, and return its result."""
     try:
         left = next(waits)
         while True:
-            left = waits.send(patience.wait(node, left))
+            left = waits.send(wakeup.wait(node, left))
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
     finally:

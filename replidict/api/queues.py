@@ -346,7 +346,7 @@ class Queue(OpenQueue[V]):
             _queue.Empty
         """
         d, node = self._dict, self._dict._host.node
-        wait, seconds = patience_for(block, timeout, d._timeout)
+        wait, seconds = wait_arguments(block, timeout, d._timeout)
         if self._prefix not in node.machine.coordination.queues.series:  # `adopting` checks that, too, but more slowly
             within = d._timeout if seconds is None else min(seconds + 1.0, d._timeout)
             d._run(adopting(node, self._prefix, True, within))
@@ -356,7 +356,7 @@ class Queue(OpenQueue[V]):
         return Job(d, held)
 
 
-def patience_for(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:
+def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:
     """Return whether to wait for a job if there is none, and how many seconds the call may take (None: no limit).
 
     `block` and `timeout` have the same meaning as in `queue.Queue.get`. A non-blocking call still waits up to `answer`

@@ -75,7 +75,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         self.prefix = prefix
         self.position = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
         if after:
-            self._doubt(after, lambda: last_of(self._node, prefix), wake)
+            self._check_if_ahead(after, lambda: last_of(self._node, prefix), wake)
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
@@ -329,7 +329,7 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         """See `Stream.follow`."""
         super().__init__(d)
         self._node.await_copy()
-        self._reader = EntryReader(d, prefix, after, self._patience.ring)
+        self._reader = EntryReader(d, prefix, after, self._wakeup.ring)
 
     def next(self, timeout: float | None = None) -> Entry[V] | None:
         """Wait for the next entry.

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from replidict.api.coordination import fence_of
 from replidict.api.internals import Internals, K, V
-from replidict.api.locks import Held, Patience, acquire_steps, make_waits, withdraw
+from replidict.api.locks import Held, Wakeup, acquire_steps, make_waits, withdraw
 from replidict.api.transaction import Transaction, check_page, committing, conflict, ended, has_writes
 from replidict.errors import TransactionConflict, brief
 from replidict.machine.codec import value_of
@@ -357,10 +357,10 @@ class Transactions(Internals[K, V]):
             >>> d["alice"], d["bob"]
             (40, 10)
         """
-        node, patience = self._host.node, Patience()
+        node, wakeup = self._host.node, Wakeup()
         fence_of(fence, self._host.node)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
-        with Attempts(node, self._seconds(timeout), attempts, patience.ring) as tries:
+        with Attempts(node, self._seconds(timeout), attempts, wakeup.ring) as tries:
             current = False  # whether the copy is known to include all writes completed before this call
             while True:
                 t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
@@ -385,7 +385,7 @@ class Transactions(Internals[K, V]):
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                make_waits(node, tries.again(keys), patience)
+                make_waits(node, tries.again(keys), wakeup)
 
     def increment(
         self,

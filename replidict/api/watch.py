@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, Typ
 from typing_extensions import override
 
 from replidict.api.internals import Internals, K, Unpicklable, V
-from replidict.api.locks import Patience
+from replidict.api.locks import Wakeup
 from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, raise_copy, waits_for_itself
 from replidict.machine.codec import decode_key, value_of
 from replidict.machine.equality import place
@@ -96,7 +96,7 @@ class Reader(Generic[Given]):
         self._ahead = False
         """Whether the reader was asked to resume from a position that this cluster has never reached."""
 
-    def _doubt(self, after: int, newest: Callable[[], int], wake: Callable[[], object]) -> None:
+    def _check_if_ahead(self, after: int, newest: Callable[[], int], wake: Callable[[], object]) -> None:
         """Set `_ahead` if `after` is higher than the number that `newest` returns.
 
         This node may just be lagging, so `confirm` repeats the comparison once the node has caught up.
@@ -175,7 +175,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
         if after is not None:
-            self._doubt(after, lambda: self._node.machine.revision, wake)
+            self._check_if_ahead(after, lambda: self._node.machine.revision, wake)
             try:
                 self.cursor = Cursor(self._node.history, interest, wake, after)
                 return
@@ -303,7 +303,7 @@ class BlockingIterator(OpenIterator[Given]):
 
     def __init__(self, d: Internals[Any, Any]) -> None:
         super().__init__(d)
-        self._patience = Patience()
+        self._wakeup = Wakeup()
 
     def _next(self, timeout: float | None) -> Given | None:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
@@ -319,7 +319,7 @@ class BlockingIterator(OpenIterator[Given]):
         """Wait until there may be something to read. Returns False if that takes longer than `seconds`."""
         if seconds != 0 and in_node_thread():
             raise waits_for_itself(ReplidictError, "there is nothing to read yet, and this call did not wait")
-        return self._patience.wait(self._node, seconds)
+        return self._wakeup.wait(self._node, seconds)
 
     def __iter__(self) -> Self:
         return self
@@ -399,7 +399,7 @@ class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
     ) -> None:
         """See `ReplicatedDict.watch`."""
         super().__init__(d)
-        self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._patience.ring)
+        self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._wakeup.ring)
         try:
             if self._reader.wants_state:
                 self._wait(None)

@@ -203,7 +203,7 @@ def _facts(found: Inspected) -> list[tuple[str, object]]:
     return [
         ("node", f"{found.identity.address} ({found.identity.node_id})"),
         ("cluster", found.identity.cluster_id),
-        *([("recovered", recovery_in_words(found.recovered))] if found.recovered else []),
+        *([("recovered", describe_recovery(found.recovered))] if found.recovered else []),
         ("voters", " ".join(found.members.voters)),
         ("learners", " ".join(found.members.learners) or None),
         ("term", found.vote.term),
@@ -220,7 +220,7 @@ def _facts(found: Inspected) -> list[tuple[str, object]]:
     ]
 
 
-def recovery_in_words(recovered: schema.Recovered) -> str:
+def describe_recovery(recovered: schema.Recovered) -> str:
     """Describe a recovery: when it was done, from which cluster, and whether acknowledged writes may have been lost."""
     intact = "nothing acknowledged was lost, unless a disk was an older copy"
     lost = intact if recovered.certain else "acknowledged writes may have been lost"
@@ -326,10 +326,10 @@ def _print_survivors(found: Survivors) -> None:
     print_table(["data", "node", "last term", "last index", "written", "voters", ""], rows)
 
 
-def _print_doubts(node: Inspected) -> None:
+def _print_warnings(node: Inspected) -> None:
     """Print the reasons why a node's data may be out of date."""
     if node.recovered is not None:
-        click.echo(f"{node.path} was itself recovered {recovery_in_words(node.recovered)}.")
+        click.echo(f"{node.path} was itself recovered {describe_recovery(node.recovered)}.")
     if node.removed:
         click.echo(f"{node.path}: this node was removed from its cluster, and has received nothing since.")
     elif node.identity.address not in node.members.voters:
@@ -347,7 +347,7 @@ def _print_consequences(found: Survivors) -> None:
     if missing:
         click.echo(f"Missing here: {len(missing)} of {voters} voters, {' '.join(missing)}")
     for node in found.nodes:
-        _print_doubts(node)
+        _print_warnings(node)
     if found.certain:
         click.echo("Every write that was acknowledged is on one of these disks: none is lost, unless one of them")
         click.echo("is an older copy of what its node had. A copy of the whole directory can't be recognized.")

@@ -462,7 +462,7 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 # -- export -----------------------------------------------------------------------------------------------------------
 
 
-PATIENCE = 3.0
+PIPE_TIMEOUT = 3.0
 """How long `write` may block on a full pipe, in seconds. Must be under ten seconds, because after that long a node
 disconnects a client that has stopped reading."""
 
@@ -485,7 +485,7 @@ class Output:
         if self._pipe is None or sys.platform == "win32":
             self._out.write(data)
             return
-        deadline = clock() + PATIENCE
+        deadline = clock() + PIPE_TIMEOUT
         for start in range(0, len(data), select.PIPE_BUF):  # a pipe that is ready accepts at least this much
             if self._rest is None and not select.select([], [self._pipe], [], max(deadline - clock(), 0))[1]:
                 self._rest = TemporaryFile()  # noqa: SIM115 -- closed by `finish`

@@ -115,7 +115,7 @@ DROPPED_BYTES = 8 * 1024 * 1024
 """If the server has to discard more than this many bytes from a client, it resets the connection."""
 _DESCRIPTORS = descriptor_limit()
 MAX_CONNECTIONS = min(500, _DESCRIPTORS // 2)
-TURNED_AWAY = min(100, _DESCRIPTORS // 8)
+MAX_REJECTED = min(100, _DESCRIPTORS // 8)
 """How many connections above `MAX_CONNECTIONS` are answered with an error. Any more are closed immediately."""
 ACCEPTS_AT_ONCE = 16
 """How many connections asyncio accepts before the event loop runs other callbacks, such as those that check the
@@ -132,7 +132,7 @@ class LimitedConnection(H11Protocol):
         super().__init__(*arguments, **named)
         self.conn = Heads(h11.SERVER, self.config.h11_max_incomplete_event_size or HEAD_BYTES)
         self._refused = False
-        self._heard_all = False
+        self._request_complete = False
         self._since = 0.0  # when the server began to wait for the client
         self._unsent = 0  # how many bytes of the response were left at the last check
         self._dropped = 0
@@ -142,12 +142,12 @@ class LimitedConnection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._since = self.loop.time()
-        self._check = self.loop.call_later(CHECK_SECONDS, self._look)
+        self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         if len(self.connections) <= MAX_CONNECTIONS:
             return
         why = f"new clients are refused, because {MAX_CONNECTIONS} are connected: check them, and `ulimit -n`"
         _log_throttle.log("connections", clock(), why)
-        if len(self.connections) > MAX_CONNECTIONS + TURNED_AWAY:
+        if len(self.connections) > MAX_CONNECTIONS + MAX_REJECTED:
             transport.abort()
         else:
             self._refuse(Problem("busy", "too many connections to this node"))
@@ -173,14 +173,14 @@ class LimitedConnection(H11Protocol):
     @override
     def eof_received(self) -> bool:  # type: ignore[override]
         """Return whether to keep the connection open for writing after the client has half-closed it (rule 4)."""
-        self._heard_all = True
+        self._request_complete = True
         return not (self._refused or self.cycle is None or self._is_over or self._is_stream)
 
     @override
     def on_response_complete(self) -> None:
         self._since, self._dropped = self.loop.time(), 0
         super().on_response_complete()  # begins the next request if it has arrived
-        if self._heard_all and self._is_over:
+        if self._request_complete and self._is_over:
             self.transport.close()
 
     @override
@@ -230,9 +230,9 @@ class LimitedConnection(H11Protocol):
         answered or has an incomplete body."""
         return self._answered or self.conn.their_state is h11.SEND_BODY
 
-    def _look(self) -> None:
+    def _check_client(self) -> None:
         """Disconnect the client if it is too slow (rule 1). Runs every `CHECK_SECONDS`."""
-        self._check = self.loop.call_later(CHECK_SECONDS, self._look)
+        self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
         unsent = self.transport.get_write_buffer_size()
         if unsent < self._unsent or (self._responding and not unsent):
             self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
@@ -481,7 +481,7 @@ def notify(*news: str) -> None:
 
 
 HAND_OVER_SECONDS = 5.0
-LOOK_SECONDS = 0.5
+CHECK_INTERVAL = 0.5
 
 
 def run(
@@ -564,7 +564,7 @@ def _serve(name: str, d: ReplicatedDict[Any, Any], server: HttpServer, at: str) 
     serves = f"HTTP on http://{at}, the other nodes on {d.status().address}"
     logger.info("%s: %s", name, serves)
     notify("READY=1", f"STATUS={serves}")
-    while not server.wait(LOOK_SECONDS):  # on Windows, signals are handled only between waits
+    while not server.wait(CHECK_INTERVAL):  # on Windows, signals are handled only between waits
         pass
     status = d.status()
     if status.role in ("stopped", "removed"):

@@ -10,7 +10,7 @@ Rules:
    buffer is large. If a key has changed several times, only its initial and final contents are hashed.
 3. The hashed content and the hash functions never change within a feature level. Otherwise the digests of different
    releases would differ.
-4. The error texts of refused operations are not hashed, because releases may word them differently.
+4. The error messages of refused operations are not hashed, because releases may word them differently.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ def row_hash(position: int, key: bytes, value: bytes, revision: int) -> int:
 
 def session_hash(number: int, session: Session) -> int:
     """Hash a session, including its cached results."""
-    replies = [(sequence, [_without_words(result) for result in results]) for sequence, results in session.replies]
+    replies = [(sequence, [_without_message(result) for result in results]) for sequence, results in session.replies]
     return _hash(_five_numbers(_SESSION, number, session.sequence, session.used, len(replies)) + _pack(replies))
 
 
-def _without_words(result: Any) -> Any:
+def _without_message(result: Any) -> Any:
     """Remove the text of an error, but not its name (rule 4)."""
     return result.partition(":")[0] if type(result) is str else result
 

@@ -21,7 +21,7 @@ from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import key_at, place, place_of, places
-from replidict.machine.outcomes import TELL_AT_MOST, Changes, Item, KeyChange, Removal
+from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
 
 # -- key index --------------------------------------------------------------------------------------------------------
 #
@@ -45,13 +45,13 @@ SORT_AT_ONCE = 512
 """How many keys are sorted in one call. Other threads can take the GIL between calls."""
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
-MOST_TOLD = 100_000
+MAX_QUEUED = 100_000
 """The maximum number of changes queued for the next reader. Beyond that, the index is dropped and rebuilt on
 demand."""
-PATIENCE = 0.05
+READER_TIMEOUT = 0.05
 """How long to wait for another reader to finish, in seconds. If it takes longer, this call probably comes from a signal
 handler that has interrupted the reader. In that case, the reader can't finish until this call returns."""
-LOOK_UP = 20
+INDEX_COST = 20
 """Finding one key through the index takes about as long as checking this many keys in a scan of the whole map."""
 LAST = "\U0010ffff"
 
@@ -61,7 +61,7 @@ class KeyIndex:
 
     def __init__(self) -> None:
         self._reading = threading.Lock()
-        self._told: deque[tuple[Hashable, bytes, bool]] = deque()
+        self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
         self._texts: SortedList[str] = SortedList()
         self._others: SortedList[bytes] = SortedList()
         self.filled = False
@@ -69,13 +69,13 @@ class KeyIndex:
     def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
         """Queue added and removed keys, as tuples of (key, encoded key, is present). Returns False if the queue is so
         long that rebuilding the index would be faster."""
-        self._told.extend(changes)
-        return len(self._told) <= MOST_TOLD
+        self._queue.extend(changes)
+        return len(self._queue) <= MAX_QUEUED
 
     @property
     def queued(self) -> int:
         """How many changes are queued for the next reader."""
-        return len(self._told)
+        return len(self._queue)
 
     def fill(self, held: Mapping[Hashable, Item]) -> None:
         """Sort the keys in `held`, a copy of the map that was made after this index was registered (rule 2)."""
@@ -90,7 +90,7 @@ class KeyIndex:
         after: str | None,
         limit: int | None,
         reverse: bool = False,
-        patience: float = PATIENCE,
+        patience: float = READER_TIMEOUT,
     ) -> list[str] | None:
         """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
         With `reverse`, the order is descending, and only keys that sort before `after` are returned.
@@ -121,19 +121,19 @@ class KeyIndex:
         None if another reader does not finish in time."""
         return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
 
-    def _read(self, read: Callable[[], Read], patience: float = PATIENCE) -> Read | None:
+    def _read(self, read: Callable[[], Read], patience: float = READER_TIMEOUT) -> Read | None:
         if not self._reading.acquire(timeout=patience):
             return None
         try:
-            while self._told:
-                key, encoded, present = self._told[0]
+            while self._queue:
+                key, encoded, present = self._queue[0]
                 keys: SortedList[Any] = self._texts if type(key) is str else self._others
                 sorted_as = key if type(key) is str else encoded
                 if not present:
                     keys.discard(sorted_as)
                 elif sorted_as not in keys:
                     keys.add(sorted_as)
-                self._told.popleft()
+                self._queue.popleft()
             return read()
         finally:
             self._reading.release()
@@ -209,7 +209,7 @@ class Moment(Mapping[Hashable, "Item"]):
             last = part[-1][1].position
             yield [(where, before.get(where, item)) for where, item in part] if before else part  # type: ignore[misc]
             if len(part) == PART:
-                give_way()
+                yield_gil()
         places = list(self._items)
         gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
         for where, item in list(before.items()):
@@ -236,7 +236,7 @@ class Moment(Mapping[Hashable, "Item"]):
                 present = [*map(self._items.get, part)]  # read these first, as in `_find`
                 found = zip(part, map(self._before.get, part, present), strict=True)
                 yield [(where, item) for where, item in found if item is not None and where not in gone]
-                give_way()
+                yield_gil()
         finally:
             while places:  # in steps, because freeing all keys at once takes a long time
                 del places[-PART:]
@@ -279,7 +279,7 @@ def pause() -> None:
     time.sleep(0.0001)
 
 
-def give_way() -> None:
+def yield_gil() -> None:
     """Briefly release the GIL. Otherwise, other threads would wait a full switch interval to acquire it, and each write
     has to acquire it several times."""
     if HAS_GIL:
@@ -315,7 +315,7 @@ def _in_parts(found: Iterable[Read], size: int) -> Iterator[list[Read]]:
     while part := [*islice(found, size)]:
         yield part
         if len(part) == size:
-            give_way()
+            yield_gil()
 
 
 # -- key map ----------------------------------------------------------------------------------------------------------
@@ -335,7 +335,7 @@ def _in_parts(found: Iterable[Read], size: int) -> Iterator[list[Read]]:
 #    attempts to get a `Moment`.
 
 
-def _of_another(name: str) -> Any:
+def _delegate(name: str) -> Any:
     return lambda self, *arguments: getattr(self.find(), name)(*arguments)
 
 
@@ -347,9 +347,9 @@ class StandIn(dict[Any, Any]):
         super().__init__()
         self.find = find
 
-    __getitem__, __contains__ = _of_another("__getitem__"), _of_another("__contains__")
-    __iter__, __len__ = _of_another("__iter__"), _of_another("__len__")
-    get, copy = _of_another("get"), _of_another("copy")
+    __getitem__, __contains__ = _delegate("__getitem__"), _delegate("__contains__")
+    __iter__, __len__ = _delegate("__iter__"), _delegate("__len__")
+    get, copy = _delegate("get"), _delegate("copy")
 
 
 class Overlay(dict[Hashable, "Item"]):
@@ -438,7 +438,7 @@ def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
 class KeyMap:
     """The map, its revision, and the changes since the last `take_changes`."""
 
-    def __init__(self, tell_at_most: int = TELL_AT_MOST) -> None:
+    def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         self.items: dict[Hashable, Item] = {}
         self.plain = True
         """Whether every key is its own place (see `equality`), so that `items` contains the actual keys."""
@@ -453,9 +453,9 @@ class KeyMap:
         self.next_position = 1
         """The position of the next new key in the insertion order."""
         self._changes = Changes()
-        self._tell_at_most = tell_at_most
-        self._told: list[KeyChange] = []
-        self._told_before: list[Sequence[KeyChange]] = []  # chunks that precede `_told`; the last is a `Removal`
+        self._max_clear_events = max_clear_events
+        self._events: list[KeyChange] = []
+        self._earlier_events: list[Sequence[KeyChange]] = []  # chunks that precede `_events`; the last is a `Removal`
         self._moments = Moments()
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
         self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
@@ -571,10 +571,10 @@ class KeyMap:
             self.readable = items
         self.key_index = None
 
-    def take_told(self) -> list[Sequence[KeyChange]]:
+    def take_events(self) -> list[Sequence[KeyChange]]:
         """Return the changes to keys since the last call, in order. They come in chunks, some of which may be empty."""
-        parts = [*self._told_before, self._told]
-        self._told_before, self._told = [], []
+        parts = [*self._earlier_events, self._events]
+        self._earlier_events, self._events = [], []
         return parts
 
     def _store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
@@ -615,7 +615,7 @@ class KeyMap:
                 self.coordination.leases.detach(position)
         change = KeyChange(position, encoded, value, self.revision, previous, "set", written)
         self._changes.rows.append(change)
-        self._told.append(change)
+        self._events.append(change)
         return Item(encoded, value, self.revision, position)
 
     def make_items(
@@ -638,7 +638,7 @@ class KeyMap:
             made[key] = Item(encoded, value, revision, at)
             changes.append(KeyChange(at, encoded, value, revision, previous, "set", written))
         self._changes.rows += changes
-        self._told += changes
+        self._events += changes
         self.next_position = position
         return made
 
@@ -662,14 +662,14 @@ class KeyMap:
             KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
         ]
         self._changes.rows += changes
-        self._told += changes
+        self._events += changes
 
     def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
         """Remove keys as one change, and return their items. The caller must record the change."""
         self.revision += 1
-        if len(pending) >= MOST_TOLD:
+        if len(pending) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
-        at_rest = self._cover(pending)
+        at_rest = self._overlay(pending)
         removed = [*map(self.items.pop, pending)]
         self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
         self.readable = at_rest
@@ -681,7 +681,7 @@ class KeyMap:
         self.coordination.forget_keys((item.position,))
         change = KeyChange(item.position, item.key, None, self.revision, item.value, "delete", item.revision)
         self._changes.rows.append(change)
-        self._told.append(change)
+        self._events.append(change)
 
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
@@ -695,17 +695,17 @@ class KeyMap:
         if found:
             removed = self._pop_all(_Under(prefix, found))
             self._changes.deleted += removed
-            self._tell_removal(removed, prefix)
+            self._add_removal_events(removed, prefix)
         return len(found)
 
-    def _tell_removal(self, removed: list[Item], prefix: str = "") -> None:
+    def _add_removal_events(self, removed: list[Item], prefix: str = "") -> None:
         """Record for watches that the current revision deletes these items."""
-        self._told_before += (self._told, Removal(removed, self.revision, prefix))
-        self._told = []
+        self._earlier_events += (self._events, Removal(removed, self.revision, prefix))
+        self._events = []
 
     def _few_under(self, prefix: str) -> list[Hashable] | None:
         """Return the keys with this prefix in insertion order, or None if a full scan would be faster."""
-        index, most = self.key_index, len(self.items) // LOOK_UP
+        index, most = self.key_index, len(self.items) // INDEX_COST
         if index is None or not index.filled or index.queued > most:
             return None
         found = index.texts(prefix, None, most + 1, patience=0.0)
@@ -717,7 +717,7 @@ class KeyMap:
         """Let readers see all these changes at once, and move them to `items`. `in_place` means that no key is
         removed."""
         self.plain = self.plain and tuple not in map(type, pending)
-        at_rest = self._cover(pending)
+        at_rest = self._overlay(pending)
         if in_place and self.key_index is None:
             self.items.update(pending)  # type: ignore[arg-type]  # no value is None
             self.readable = at_rest
@@ -730,7 +730,7 @@ class KeyMap:
                 self._note([(key, changed.key, item is not None)])
         self.readable = at_rest
 
-    def _cover(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
+    def _overlay(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
         if self._moments:

@@ -100,7 +100,7 @@ class KeyChange(msgspec.Struct, frozen=True, gc=False):
     """One change to one key: a row for the disk, and an event for watches. All changes that an operation makes have the
     same revision.
 
-    The kind "clear" is used only for watches. If a `clear` removes too many keys (see `TELL_AT_MOST`), one event of
+    The kind "clear" is used only for watches. If a `clear` removes too many keys (see `MAX_CLEAR_EVENTS`), one event of
     this kind stands for all of them. It also replaces all earlier events that are not in the watch history yet.
     """
 
@@ -139,7 +139,7 @@ class Removal(Sequence[KeyChange]):
         return KeyChange(item.position, item.key, None, self._revision, item.value, "delete", item.revision)
 
 
-TELL_AT_MOST = 100_000
+MAX_CLEAR_EVENTS = 100_000
 """If a `clear` removes more keys than this, the watch history gets one event instead of one for each key. The history
 then drops all of its changes, so watches may raise `HistoryLost`. This is only the default of `StateMachine`: a node
 uses `Options.history_entries` instead."""

@@ -30,7 +30,7 @@ from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
 from replidict.machine.key_map import Hiding, KeyMap
 from replidict.machine.outcomes import (
-    TELL_AT_MOST,
+    MAX_CLEAR_EVENTS,
     BatchApplied,
     Changes,
     KeyChange,
@@ -53,8 +53,8 @@ _OF_SERIES = frozenset({cmd.Append, cmd.PutJob, cmd.TakeJob, cmd.FinishJob})
 class StateMachine(KeyMap):
     """The map, its revision, the open sessions, and the cluster's feature level."""
 
-    def __init__(self, codec: Codec, tell_at_most: int = TELL_AT_MOST) -> None:
-        super().__init__(tell_at_most)
+    def __init__(self, codec: Codec, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
+        super().__init__(max_clear_events)
         self.sessions: dict[int, Session] = {}
         self.level = 1
         self.kept: dict[str, bytes] = {}
@@ -91,7 +91,7 @@ class StateMachine(KeyMap):
         self.coordination.load(self.kept, self.items)
         self.applied_index = index
         self._changes = Changes()
-        self.take_told()
+        self.take_events()
         self._digest = StateDigest(self.items.values(), self.sessions, self.kept)
         self.digest()
 
@@ -290,10 +290,10 @@ class StateMachine(KeyMap):
         count = len(self.items)
         if count:
             self.revision += 1
-            if count > self._tell_at_most:
-                self._told_before, self._told = [], [KeyChange(0, b"", None, self.revision, None, "clear")]
+            if count > self._max_clear_events:
+                self._earlier_events, self._events = [], [KeyChange(0, b"", None, self.revision, None, "clear")]
             else:
-                self._tell_removal([*self.items.values()])
+                self._add_removal_events([*self.items.values()])
             self._replace_items({})
             self.coordination.forget_keys([*self.coordination.leases.mortal, *self.coordination.queues.jobs])
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True

@@ -335,7 +335,7 @@ def check_runs(function: object, caller: str) -> None:
 
 
 def check_plain(function: object, caller: str, instead: str) -> None:
-    """Like `check_runs`, but also raise `TypeError` for a coroutine function. The error text ends with
+    """Like `check_runs`, but also raise `TypeError` for a coroutine function. The error message ends with
     `instead`, which says what to do."""
     check_runs(function, caller)
     if is_coroutine_function(function):
@@ -374,4 +374,4 @@ def check_has_run(result: object, caller: str, instead: str) -> None:
 
 
 HAND_OVER = "give it a plain function, which may hand a coroutine to its loop with asyncio.run_coroutine_threadsafe"
-"""For error texts: what to do instead of passing a coroutine function."""
+"""For error messages: what to do instead of passing a coroutine function."""

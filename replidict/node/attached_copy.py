@@ -60,7 +60,7 @@ class HostConnection:
         """Whether the host has accepted this process on this connection."""
         self.refusal: str | None = None
         """Why the host has temporarily refused this process, or None if it has not."""
-        self.standing: msg.Standing | None = None
+        self.standing: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
         """Set when the first status report arrives. It is also set when this copy stops, so that nobody keeps waiting
@@ -73,7 +73,7 @@ class HostConnection:
         self._machine = machine
         self._connections = 0
         self._number = 0
-        self._requests: dict[int, Callable[[msg.Said | None], None]] = {}
+        self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
         self.state = self.forwarding = self.read_index = self
 
     # -- the interface of the engine ----------------------------------------------------------------------------------
@@ -133,7 +133,7 @@ class HostConnection:
     # -- the connection -----------------------------------------------------------------------------------------------
 
     def request(
-        self, make: Callable[[int], msg.Request | msg.AskIndex], answer: Callable[[msg.Said | None], None]
+        self, make: Callable[[int], msg.Request | msg.AskIndex], answer: Callable[[msg.Reply | None], None]
     ) -> bool:
         """Send a request to the host. `make` creates the message from the request's number. `answer` is called with the
         host's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
@@ -173,12 +173,12 @@ class HostConnection:
         for hear in requests.values():
             hear(None)
 
-    def hear_standing(self, message: msg.Standing) -> None:
+    def on_status(self, message: msg.NodeStatus) -> None:
         """Store a status report from the node."""
         self.standing, self._route = message, message.route
         self.reported.set()
 
-    def hear_said(self, message: msg.Said) -> None:
+    def on_reply(self, message: msg.Reply) -> None:
         """Pass the answer to a request on to its caller."""
         answer = self._requests.pop(message.number, None)
         if answer is not None:
@@ -203,7 +203,7 @@ class ReportedCluster:
         return standing.too_high if standing is not None and standing.final else None
 
     def why_not(self, needed: int) -> str:
-        """Return the error text for a write that needs a higher level than the cluster has."""
+        """Return the error message for a write that needs a higher level than the cluster has."""
         standing = self._host.standing
         known = standing.too_high if standing is not None else ""
         return known or "the process that runs the node does not know this kind of write: give it this release, too"
@@ -290,9 +290,9 @@ class AttachedCopy(LocalNode):
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     @override
-    def not_shown(self, seconds: float) -> ReplidictError:
+    def copy_timeout(self, seconds: float) -> ReplidictError:
         if self.engine.accepted:
-            return super().not_shown(seconds)
+            return super().copy_timeout(seconds)
         if self.engine.refusal is not None:
             return ReplidictError(self.engine.refusal)
         return ReplidictError(
@@ -310,7 +310,7 @@ class AttachedCopy(LocalNode):
             raise waits_for_itself(ReplidictError, "the node has not reported its status yet")
         self._wake()
         if not self.engine.reported.wait(self.patience):
-            raise self.not_shown(self.patience)
+            raise self.copy_timeout(self.patience)
         if self.failure is not None:
             raise_copy(self.failure)
 
@@ -400,7 +400,7 @@ class AttachedCopy(LocalNode):
             sock = self._seek()
             if sock is not None:
                 self._state, self._rows = None, []
-                host.connected(UnixConnection(sock, host.poller, self._hear), self._hello())
+                host.connected(UnixConnection(sock, host.poller, self._on_message), self._hello())
 
     def _hello(self) -> msg.Attach:
         if not self.copied:
@@ -410,7 +410,7 @@ class AttachedCopy(LocalNode):
             msg.VERSION, THIS.version, os.getpid(), host.cluster_id, host.node_id, host.last_applied, leases, True
         )
 
-    def _hear(self, body: bytearray) -> None:
+    def _on_message(self, body: bytearray) -> None:
         try:
             message = msg.decode_from_host(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -418,8 +418,8 @@ class AttachedCopy(LocalNode):
         match message:
             case msg.Entries(first, commands):
                 self._apply(first, commands)
-            case msg.Standing():
-                self.engine.hear_standing(message)
+            case msg.NodeStatus():
+                self.engine.on_status(message)
                 self._report()
                 self.proposals.waiting = True  # the route may have changed
             case msg.StateHeader():
@@ -428,8 +428,8 @@ class AttachedCopy(LocalNode):
                 self._rows += rows
                 if last:
                     self._load()
-            case msg.Said():
-                self.engine.hear_said(message)
+            case msg.Reply():
+                self.engine.on_reply(message)
             case msg.Logged(name, level, text):
                 Logger(name).log(level, "%s", text)
             case msg.Attached(cluster_id, node_id, address):

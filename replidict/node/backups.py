@@ -105,7 +105,7 @@ class Backups:
     def write(self, temporary: Path, target: Path, wanted: LookUp = snapshot.nothing) -> Snapshot:
         """Write a backup to the file `temporary`, sync it and check it.
 
-        Raises `ReplidictError` if that fails, or the error that stopped the node. The error text names `target`, the
+        Raises `ReplidictError` if that fails, or the error that stopped the node. The error message names `target`, the
         file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
         """
         node = self._node
@@ -221,7 +221,7 @@ DIRECTORY = "snapshots"
 EVERY = 1800.0  # how old the newest snapshot must be before another is made, in seconds
 # How often the thread checks whether a snapshot is due, in seconds. Random jitter of up to 100% is added, so that the
 # nodes of a cluster don't all make their snapshots at once.
-LOOK_EVERY = 60.0
+POLL_INTERVAL = 60.0
 UNFINISHED = "unfinished"
 
 _NAME = re.compile(r"(\d{12,})-\d{8}T\d{6}Z\.db")
@@ -251,7 +251,7 @@ class Automatic(OwnThread):
         self._stopping.set()
 
     def _make_due(self) -> None:
-        while not self._stopping.wait(LOOK_EVERY * (1 + random.random())):
+        while not self._stopping.wait(POLL_INTERVAL * (1 + random.random())):
             if clock() >= self._not_before and self._due():
                 self._take()
 

@@ -27,7 +27,7 @@ from replidict.threads import Latch, OwnThread, WaitLock, clock, in_node_thread
 
 
 def rounded(seconds: float) -> str:
-    """Format a number of seconds for an error text."""
+    """Format a number of seconds for an error message."""
     return f"{float(f'{seconds:.3g}'):g}"
 
 
@@ -328,7 +328,7 @@ class Futures:
         """The errors of failed writes whose futures were dropped before anyone retrieved the result."""
         self._under_way: deque[_WriteFuture] = deque()
         self._log_throttle = LogThrottle(node.engine.address)
-        self._at_rest = False  # whether the thread is waiting without a timeout
+        self._idle = False  # whether the thread is waiting without a timeout
         self._over = False
         self._thread = OwnThread(self._run, thread_name)
 
@@ -351,8 +351,8 @@ class Futures:
         assert future.write is not None
         self.node.proposals.submit(future.write)
         self._under_way.append(future)
-        # Check `_at_rest` only after adding the future, because `_patience` sets it before it looks for futures.
-        if self._at_rest:
+        # Check `_idle` only after adding the future, because `_patience` sets it before it looks for futures.
+        if self._idle:
             self.answered.put(None)  # wake the thread: there is a deadline now
         return future
 
@@ -376,7 +376,7 @@ class Futures:
         if not self._thread.join(CALLBACKS_WITHIN):
             logger.warning("%s: a callback of a future is not done yet", self.node.engine.address)
 
-    def _report_unheard(self) -> None:
+    def _log_unchecked_errors(self) -> None:
         while self.unheard:
             text = f"a submitted write has failed, and nobody asked for its result: {self.unheard.popleft()}"
             self._log_throttle.log("submitted writes", clock(), text)
@@ -384,37 +384,37 @@ class Futures:
 
     def _run(self) -> None:
         while True:
-            self._report_unheard()
+            self._log_unchecked_errors()
             try:
                 future = self.answered.get(timeout=self._patience())
             except Empty:
                 self._expire()
                 continue
             if future is not None:
-                self._tell(future)
+                self._resolve(future)
             elif self._over and self.answered.empty():
                 break
             del future  # otherwise its result would stay in memory until the next future is done
-        self._report_unheard()
+        self._log_unchecked_errors()
 
     def _patience(self) -> float | None:
         """Return how long to wait for the next answer, or None if no write is in flight."""
-        self._at_rest = True
+        self._idle = True
         under_way = self._under_way
         while under_way and under_way[0].told:
             under_way.popleft()
         if not under_way:
             return None
-        self._at_rest = False
+        self._idle = False
         return max(under_way[0].deadline - clock(), 0.0)
 
     def _expire(self) -> None:
         """Resolve the futures whose timeout has expired."""
         now = clock()
         while self._under_way and self._under_way[0].deadline <= now:
-            self._tell(self._under_way.popleft())
+            self._resolve(self._under_way.popleft())
 
-    def _tell(self, future: _WriteFuture) -> None:
+    def _resolve(self, future: _WriteFuture) -> None:
         """Resolve a future. If one of its callbacks raises, the error is logged."""
         if future.told:
             return

@@ -253,7 +253,7 @@ class HeldLeases:
         """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
         lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
         lease.granted = True
-        self._look(lease.id)  # if the answer is late, the lease may already have ended
+        self._recheck(lease.id)  # if the answer is late, the lease may already have ended
         self.due = min(self.due, lease.renewal)
 
     def step(self) -> None:
@@ -300,17 +300,17 @@ class HeldLeases:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
         for name in names:
             if name.startswith("lease:"):
-                self._look(int(name.removeprefix("lease:")))
+                self._recheck(int(name.removeprefix("lease:")))
 
-    def _look(self, number: int) -> None:
+    def _recheck(self, number: int) -> None:
         lease = self._held.get(number)
         if lease is not None and lease.granted and number not in self._machine.coordination.leases.open:
             self._forget(lease, "according to the log, it has expired or was released")
 
-    def look_at_all(self) -> None:
+    def recheck_all(self) -> None:
         """Recheck all leases after a snapshot has been installed."""
         for number in list(self._held):
-            self._look(number)
+            self._recheck(number)
 
     def stop(self, why: str) -> None:
         """Mark all leases as lost."""
@@ -393,7 +393,7 @@ class LockRequest:
     asked: Write
     owner: _Owner | None = None
     what = "lock"
-    """What is requested, for error texts and the log."""
+    """What is requested, for error messages and the log."""
     taken = "it was taken away with break_lock"
     """The reason shown in error messages if the lock is lost while its lease is still valid."""
 
@@ -581,12 +581,12 @@ class LockRequests:
         else:
             raise LockLost(f"the {request.what} {request.name!r} was released")
 
-    def tell_when_lost(self, request: LockRequest, callback: Callable[[], object]) -> None:
+    def call_when_lost(self, request: LockRequest, callback: Callable[[], object]) -> None:
         """Call `callback` once, in a separate thread, when the lock is lost (immediately if it is already lost)."""
         request.on_lost.append(callback)
         # Check after registering, because `_lose` sets `lost` before it calls the callbacks.
         if request.lost.is_set():
-            _tell(request)
+            _run_lost_callbacks(request)
 
     def end_work(self, request: LockRequest) -> None:
         """Signal a leader's task to stop, as if its lock had been lost. The lock stays held until it is released."""
@@ -597,7 +597,7 @@ class LockRequests:
     def abandon_work(self, request: LockRequest) -> None:
         """Release the lock of a leader whose task has not stopped in time."""
         if request.number in self._requests:
-            _tell(request)
+            _run_lost_callbacks(request)
             self.withdraw(request)
 
     def forget(self, request: LockRequest, lost: str | None = None) -> bool:
@@ -616,7 +616,7 @@ class LockRequests:
     def _lose(self, request: LockRequest, why: str) -> None:
         """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
         if self.forget(request, why):
-            _tell(request)
+            _run_lost_callbacks(request)
             request.woken()
 
     def infos(self, now: int, name: str | None = None) -> tuple[LockInfo, ...]:
@@ -703,7 +703,7 @@ class LockRequests:
         elif not waits:
             self._lose(request, "it is no longer in the queue")
 
-    def look_at_all(self) -> None:
+    def recheck_all(self) -> None:
         """Recheck all requests after a snapshot has been installed."""
         for request in list(self._requests.values()):
             self._compare(request)
@@ -714,7 +714,7 @@ class LockRequests:
             self.forget(request, why)
 
 
-def _tell(request: LockRequest) -> None:
+def _run_lost_callbacks(request: LockRequest) -> None:
     """Run the callbacks of a lost lock in a separate thread."""
 
     def run() -> None:

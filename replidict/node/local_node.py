@@ -161,7 +161,7 @@ class LocalNode(ABC):
             done.acquire()
             self.call(lambda: None, done.release, reads=True)
             if not self.wait(done, True, seconds):
-                raise self.not_shown(seconds)
+                raise self.copy_timeout(seconds)
         if self.failure is not None:
             raise_copy(self.failure)
 
@@ -176,7 +176,7 @@ class LocalNode(ABC):
         self.await_copy()
         return self.locks.infos(self.cluster_clock.now(), name)
 
-    def not_shown(self, seconds: float) -> ReplidictError:
+    def copy_timeout(self, seconds: float) -> ReplidictError:
         """Return the error for a read that has waited too long for the copy."""
         return ReadTimeout(
             f"this node was killed, or lost power, and within {seconds:.3g} s no leader told it whether its copy is as "
@@ -248,8 +248,8 @@ class LocalNode(ABC):
         self.history.reset()
         self.statistics.begin_at(self.machine.revision)
         self.proposals.on_snapshot_installed()
-        self.leases.look_at_all()
-        self.locks.look_at_all()
+        self.leases.recheck_all()
+        self.locks.recheck_all()
 
     def _on_changes(self, changes: Changes) -> None:
         self.leases.on_rows_changed(changes.kept)

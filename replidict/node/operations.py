@@ -70,7 +70,7 @@ def write_if_unchanged(
         look: Reads the copy, and returns two values: the write (None if there is nothing to write) and the answer. The
             result of the write must be True or a revision if, and only if, the value was unchanged.
         nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
-        what: A description of the value for the error text, for instance "the last key". The error is raised if other
+        what: A description of the value for the error message, such as "the last key". The error is raised if other
             writers keep changing the value.
         seconds: The timeout for the whole call.
         first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not

@@ -57,7 +57,7 @@ WINDOW = 4
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
 
-ROOM_PATIENCE = 4
+ROOM_WAIT_HEARTBEATS = 4
 """How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
 for that long."""
 
@@ -168,7 +168,7 @@ class Level(Protocol):
         """Return why a write that needs this level is refused, or None if the level may rise soon."""
 
     def why_not(self, needed: int) -> str:
-        """Return the error text for a write that needs a higher level than the cluster has."""
+        """Return the error message for a write that needs a higher level than the cluster has."""
 
 
 class ClusterTime(Protocol):
@@ -389,7 +389,7 @@ class Proposals:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
             if not room and any(stores_value(write.operation) for write in writes):
-                patience = 0.0 if self._engine.forwarding.alone else ROOM_PATIENCE * self._options.heartbeat
+                patience = 0.0 if self._engine.forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
                 if self._engine.clock() < writes[0].since + patience:
                     self._put_back(writes)
                     return None

@@ -60,8 +60,8 @@ class ClockKeeper:
         self._expiring = 0  # the index of this leader's last `Tick` that removes anything
         engine.state.before_timed = self._note_time
         engine.state.expire_due = self._expire_due
-        engine.state.tell_time = self.time_for_followers
-        engine.state.hear_time = self.set_from_leader
+        engine.state.time_for_followers = self.time_for_followers
+        engine.state.set_time = self.set_from_leader
 
     def now(self) -> int:
         """The cluster's time in milliseconds, as far as this node knows."""
@@ -151,7 +151,7 @@ class ClockKeeper:
 
 logger = Logger(__name__)
 
-PATIENCE = 4
+LEVEL_WAIT_TIMEOUTS = 4
 """How long a write waits for a higher level after a member has connected or a new term has begun, in election
 timeouts."""
 
@@ -167,7 +167,7 @@ class FeatureLevel:
         older releases must be disconnected before anything is sent."""
         self._proposed = (0, 0)  # (term, level)
         self._term = 0
-        self._news_at = engine.clock()  # when a member connected, or a new term began
+        self._last_change_at = engine.clock()  # when a member connected, or a new term began
 
     @property
     def current(self) -> int:
@@ -180,7 +180,7 @@ class FeatureLevel:
         engine = self._engine
         if (peer := engine.peers.get(address)) is not None:
             peer.release = release
-        self._news_at = engine.clock()
+        self._last_change_at = engine.clock()
         return self.too_old(address, release)
 
     def too_old(self, address: str, release: Release) -> str | None:
@@ -199,7 +199,7 @@ class FeatureLevel:
         self.marked = engine.store.format.level
         self._disconnect_older()  # in every step, because a node with an older release may have connected
         if engine.state.term != self._term:
-            self._term, self._news_at = engine.state.term, engine.clock()
+            self._term, self._last_change_at = engine.state.term, engine.clock()
         if engine.state.is_leader and engine.machine.level < self.release.level:
             self._raise()
 
@@ -228,11 +228,14 @@ class FeatureLevel:
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
-        may_rise = self._engine.clock() < self._news_at + PATIENCE * self._engine.state.options.election_timeout
+        may_rise = (
+            self._engine.clock()
+            < self._last_change_at + LEVEL_WAIT_TIMEOUTS * self._engine.state.options.election_timeout
+        )
         return None if may_rise and not self._older_than(needed) else self.why_not(needed)
 
     def why_not(self, needed: int) -> str:
-        """Return the error text for a write that needs a higher level. Thread-safe."""
+        """Return the error message for a write that needs a higher level. Thread-safe."""
         old = self._older_than(needed)
         absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
         if old:
@@ -316,7 +319,7 @@ class RaftNode(LocalNode):
 
     @override
     def _on_snapshot_installed(self) -> None:
-        self.scrubber.begin_anew()
+        self.scrubber.restart_pass()
         super()._on_snapshot_installed()
 
     def _before_sending(self) -> None:

@@ -91,7 +91,7 @@ class Statistics:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._first = int(clock() / INTERVAL)
-        self._told = self._first - 1  # the last interval whose latencies were reported
+        self._reported = self._first - 1  # the last interval whose latencies were reported
         self._revision = 0
         self._led: tuple[int, str | None] = (0, None)
         self._intervals: deque[_Interval] = deque(maxlen=INTERVALS)
@@ -123,8 +123,8 @@ class Statistics:
     def times(self) -> dict[int, int]:
         """Return the number of writes by duration, for the intervals that have ended since the last call."""
         now = int(self._clock() / INTERVAL)
-        ended = [each.took for each in self._intervals if self._told < each.number < now]
-        self._told = now - 1
+        ended = [each.took for each in self._intervals if self._reported < each.number < now]
+        self._reported = now - 1
         return dict(sum(map(Counter, ended), Counter()))
 
     def add(self, times: dict[int, int]) -> None:

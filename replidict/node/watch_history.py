@@ -110,18 +110,18 @@ class Waiters:
         """Find the waiters affected by these changes. `number` identifies the piece that contains the changes, and that
         piece is already visible to readers."""
         if self._of_all:
-            self._tell(self._of_all.pop(None), number)
+            self._mark(self._of_all.pop(None), number)
         unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
         for change in changes:
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
             key = place(change.key)
             if self._of_key and key in self._of_key:
-                self._tell(self._of_key.pop(key), number)
+                self._mark(self._of_key.pop(key), number)
             if self._of_prefix and type(key) is str:
                 for length in self._lengths:
                     if key[:length] in self._of_prefix:
-                        self._tell(self._of_prefix.pop(key[:length]), number)
+                        self._mark(self._of_prefix.pop(key[:length]), number)
 
     def _unconcerned_by(self, removal: Removal) -> int:
         """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
@@ -135,10 +135,10 @@ class Waiters:
         """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
         for groups in (self._of_all, self._of_key, self._of_prefix):
             for waiting in groups.values():
-                self._tell(waiting, number)
+                self._mark(waiting, number)
             groups.clear()
 
-    def _tell(self, waiting: Cursors, number: int) -> None:
+    def _mark(self, waiting: Cursors, number: int) -> None:
         for waiter in waiting:
             if waiter.first is None:
                 waiter.first = number
@@ -228,7 +228,7 @@ class History:
         revision = self._machine.revision
         if revision == self.newest:
             return
-        for changes in self._machine.take_told():
+        for changes in self._machine.take_events():
             if changes and changes[0].kind == "clear":
                 self._drop_all(changes[0].revision)
                 self._announce_loss()
@@ -290,7 +290,7 @@ class History:
     def reset(self) -> None:
         """Drop the history, because the changes that led to the current state are unknown: a snapshot was installed, or
         the cluster was recovered."""
-        self._machine.take_told()
+        self._machine.take_events()
         revision = self._machine.revision
         if revision != self.newest:
             self._drop_all(revision)
@@ -358,7 +358,7 @@ class Cursor:
                     self.revision = max(self.revision, announced)
                     return None
                 self._next = (first, 0)  # no earlier change is relevant to the watcher
-            found = self._look(self.revision, *self._next)
+            found = self._find_next(self.revision, *self._next)
             if found is not None:
                 return found
             self._next = None
@@ -379,13 +379,13 @@ class Cursor:
     def _look_ahead(self, revision: int, piece: int, at: int) -> None:
         following: tuple[int, int] | None = (piece, at)
         try:
-            found = self._look(revision, piece, at)
+            found = self._find_next(revision, piece, at)
             following = None if found is None else (found.piece, found.start)
         except HistoryLost:
             pass  # the next read raises it again
         self._next, self.revision = following, revision
 
-    def _look(self, past: int, number: int, at: int) -> Found | None:
+    def _find_next(self, past: int, number: int, at: int) -> Found | None:
         """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
         history, covers = self._history, self.interest.covers
         while True:

@@ -80,13 +80,13 @@ class Forward(_AttachMessage, frozen=True, tag=2):
 
 class AskIndex(_AttachMessage, frozen=True, tag=3):
     """A request for a read index. A linearizable read waits until the process's copy includes this index. Answer:
-    `Said`, whose `index` is None if the node can't get a read index at the moment."""
+    `Reply`, whose `index` is None if the node can't get a read index at the moment."""
 
     number: int
 
 
 class ChangeMembers(_AttachMessage, frozen=True, tag=4):
-    """A request to change the members or transfer leadership. `seconds` is the timeout. Answer: `Said`."""
+    """A request to change the members or transfer leadership. `seconds` is the timeout. Answer: `Reply`."""
 
     number: int
     change: AddMember | RemoveMember | TransferTo
@@ -94,20 +94,20 @@ class ChangeMembers(_AttachMessage, frozen=True, tag=4):
 
 
 class GetMembers(_AttachMessage, frozen=True, tag=5):
-    """A request for the members of the cluster. Answer: `Said`."""
+    """A request for the members of the cluster. Answer: `Reply`."""
 
     number: int
 
 
 class MakeBackup(_AttachMessage, frozen=True, tag=6):
-    """A request to make a backup. Answer: `Said`."""
+    """A request to make a backup. Answer: `Reply`."""
 
     number: int
     path: str
 
 
 class Report(_AttachMessage, frozen=True, tag=7):
-    """Statistics that the process sends in answer to `Standing`."""
+    """Statistics that the process sends in answer to `NodeStatus`."""
 
     watchers: int
     """The number of open watches."""
@@ -180,7 +180,7 @@ class Entries(_AttachMessage, frozen=True, tag=5):
     commands: list[bytes]
 
 
-class Standing(_AttachMessage, frozen=True, tag=6):
+class NodeStatus(_AttachMessage, frozen=True, tag=6):
     """The status of the node and its cluster."""
 
     route: int | None
@@ -193,7 +193,7 @@ class Standing(_AttachMessage, frozen=True, tag=6):
     fresh_as_of: float
     """The node's copy includes every write that was acknowledged before this time, on this machine's clock."""
     too_high: str
-    """The error text for writes that need a higher feature level than the cluster has."""
+    """The error message for writes that need a higher feature level than the cluster has."""
     final: bool
     """Whether writes that need a higher feature level fail immediately instead of waiting for their timeout."""
     disk_full: bool = False
@@ -203,7 +203,7 @@ class Standing(_AttachMessage, frozen=True, tag=6):
     already be hidden from readers."""
 
 
-class Said(_AttachMessage, frozen=True, tag=7):
+class Reply(_AttachMessage, frozen=True, tag=7):
     """The answer to a request: either the result, or an error's name and message."""
 
     number: int
@@ -223,7 +223,7 @@ class Logged(_AttachMessage, frozen=True, tag=8):
     text: str
 
 
-FromHost = Attached | AttachRefused | StateHeader | Rows | Entries | Standing | Said | Logged
+FromHost = Attached | AttachRefused | StateHeader | Rows | Entries | NodeStatus | Reply | Logged
 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_attached = msgspec.msgpack.Decoder(FromAttached).decode
@@ -231,12 +231,12 @@ decode_from_host = msgspec.msgpack.Decoder(FromHost).decode
 decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
 
 
-def said_error(number: int, error: ReplidictError | ValueError | OSError) -> Said:
+def error_reply(number: int, error: ReplidictError | ValueError | OSError) -> Reply:
     """Return the answer to a request that has raised an error."""
-    return Said(number, error=type(error).__name__, text=str(error))
+    return Reply(number, error=type(error).__name__, text=str(error))
 
 
-def raise_error(said: Said) -> None:
+def raise_error(said: Reply) -> None:
     """Raise the error that an answer reports, if any. Unknown error names become `ReplidictError`."""
     if said.error:
         raise _OTHERS.get(said.error, getattr(errors, said.error, ReplidictError))(said.text)

@@ -33,7 +33,7 @@ DELAY = 5.0
 REMEMBERED = 64
 """How many comparisons a node remembers. Answers to older ones are ignored."""
 
-PATIENCE = 5.0
+WARN_AFTER = 5.0
 """How long the leader waits for a majority to agree before it logs that digests differ, in seconds."""
 
 
@@ -106,7 +106,7 @@ class DigestComparison:
         """Log that digests differ and no majority agrees (rule 4)."""
         for index, comparison in self._comparisons.items():
             if comparison.agreed is None and len(set(comparison.digests.values())) > 1:
-                if now - comparison.began > PATIENCE:
+                if now - comparison.began > WARN_AFTER:
                     told = ", ".join(f"{who} has {digest.hex()}" for who, digest in sorted(comparison.digests.items()))
                     self._state.warn(
                         "digests",
@@ -137,7 +137,7 @@ class DigestComparison:
             return None
         return DigestAt(told.index, comparison.agreed or b"")
 
-    def hear_answer(self, peer: Peer, told: DigestAt) -> None:
+    def on_peer_digest(self, peer: Peer, told: DigestAt) -> None:
         """Leader: record the digest that a peer has reported. Raises `StorageError` if a majority has a different
         digest than this node."""
         if told.index in self._comparisons and (peer.digest is None or told.index >= peer.digest.index):
@@ -177,7 +177,7 @@ class DigestComparison:
 
     # -- follower -----------------------------------------------------------------------------------------------------
 
-    def hear_leader(self, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
+    def on_leader_digests(self, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
         """Follower: handle the digests in an `AppendEntries`. If `asked` is given, it is the leader's digest, and this
         node must answer with its own digest at the same index. If `agreed` is given, it is the digest that a majority
         has. Raises `StorageError` if this node had a different digest at the index of `agreed`."""

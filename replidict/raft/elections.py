@@ -101,9 +101,9 @@ class Elections:
             )
         if state.term != term or state.leader != peer.address or state.role is not Role.FOLLOWER:
             self.step_down(term, peer.address)
-        self.heard_leader()
+        self.on_leader_message()
 
-    def heard_leader(self) -> None:
+    def on_leader_message(self) -> None:
         """Restart the election timer, because a message from the current leader has arrived."""
         state = self._state
         self._heard_leader_at = self._led_at = now = state.clock()
@@ -301,9 +301,9 @@ class LeaderDeath:
 #
 # 1. If a node has a leader, its cluster is alive and the recovery was a mistake. The node continues, and both sides log
 #    an error.
-# 2. If a node has had no leader for `PATIENCE` election timeouts, and was repeatedly notified of the recovery during
-#    that time, it stops permanently, like a removed node. It first leaves a note in its directory, so that it is not
-#    started again.
+# 2. If a node has had no leader for `LEADERLESS_TIMEOUTS` election timeouts, and was repeatedly notified of the
+#    recovery during that time, it stops permanently, like a removed node. It first leaves a note in its directory, so
+#    that it is not started again.
 # 3. Until then, a node that has had no leader since it started neither stands for election nor votes. Otherwise, if a
 #    majority of the old cluster restarted together, it would elect a leader. A node that has had a leader does vote,
 #    because its cluster may simply be between leaders.
@@ -312,7 +312,7 @@ class LeaderDeath:
 #    founder knew a newer configuration of the old cluster than the node's own.
 
 
-PATIENCE = 10
+LEADERLESS_TIMEOUTS = 10
 """How many election timeouts a node waits for a leader before it stops (rule 2). In a running cluster, the leader
 contacts a restarted node long before that."""
 
@@ -324,7 +324,7 @@ class Superseded:
 
     def __init__(self, state: RaftState, elections: Elections) -> None:
         self._state, self._elections = state, elections
-        self._told_at = self._since = float("-inf")
+        self._notified_at = self._since = float("-inf")
 
     def hear(self, said: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.
@@ -335,9 +335,9 @@ class Superseded:
         state = self._state
         now, led_at, timeout = state.clock(), self._elections.led_at, state.options.election_timeout
         self._see_to_the_founder(said)
-        if now - self._told_at >= WORD_COUNTS or (led_at is not None and led_at >= self._since):
+        if now - self._notified_at >= WORD_COUNTS or (led_at is not None and led_at >= self._since):
             self._since = now
-        self._told_at = now
+        self._notified_at = now
         self._elections.abstain(until=now + WORD_COUNTS)  # rule 3
         if led_at is not None and now - led_at < timeout:
             text = (
@@ -350,7 +350,7 @@ class Superseded:
             )
             state.warn("recoveries", text, logging.ERROR)
             raise ReplidictError(text)
-        if now - self._since >= PATIENCE * timeout:
+        if now - self._since >= LEADERLESS_TIMEOUTS * timeout:
             note = supersede(state.directory, said.cluster_id, said.successor, said.founder, said.at)
             raise RemovedError(
                 f"{state.address} was left behind: it has stopped, and must not be opened any more. {note}"

@@ -97,7 +97,7 @@ class Engine(SyncObj):
         self.replication = Replication(state, outbox, self.elections, self.snapshots, self.digest_comparison)
         self.read_index = ReadIndex(state, outbox, self.elections, self.replication)
         self.follower = Follower(
-            state, outbox, log, self.elections, self.read_index.heard_leader, self.digest_comparison
+            state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.reconfiguration = Reconfiguration(
@@ -313,9 +313,9 @@ class Engine(SyncObj):
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         peer.election_timeout = message.election_timeout
-        self.hear_of_members(message)
+        self.on_members_reported(message)
 
-    def hear_from_non_member(self, message: msg.MembersAre) -> None:
+    def on_non_member(self, message: msg.MembersAre) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
 
         The list is ignored while this node has a leader. Otherwise it is used, because all the members that this node
@@ -323,9 +323,9 @@ class Engine(SyncObj):
         """
         if not self.elections.leader_is_alive():
             self.needs_full_step = True
-            self.hear_of_members(message)
+            self.on_members_reported(message)
 
-    def hear_of_members(self, message: msg.MembersAre) -> None:
+    def on_members_reported(self, message: msg.MembersAre) -> None:
         """Adopt a committed configuration that another node reports, if it is newer."""
         members = MemberSet.of(message.index, message)
         in_log = self.state.configurations.holds(members)

@@ -253,7 +253,7 @@ class InstallSnapshot:
             self._answer(peer, message)
             return
         self._elections.follow(peer, message.term)
-        if self._is_no_news(message.last_index, message.last_term):
+        if self._already_in_log(message.last_index, message.last_term):
             self._answer(peer, message, installed=True)
         elif self._postponed is not None:
             self._postponed = peer, message
@@ -297,7 +297,7 @@ class InstallSnapshot:
             logging.ERROR,
         )
 
-    def _is_no_news(self, index: int, term: int) -> bool:
+    def _already_in_log(self, index: int, term: int) -> bool:
         """Whether the log already has the snapshot's last entry (figure 13, rule 6). If so, mark the entries up to that
         one as committed."""
         state = self._state
@@ -324,7 +324,7 @@ class InstallSnapshot:
         if not intact:
             text = f"a snapshot from {peer.address} arrived damaged: {why}"
             state.warn(f"snapshots from {peer.address}", text)
-        if intact and not self._is_no_news(message.last_index, message.last_term):
+        if intact and not self._already_in_log(message.last_index, message.last_term):
             self._outbox.commit_and_send()
             try:
                 state.store.install(f"{incoming.path.absolute().as_uri()}?mode=ro")

@@ -37,7 +37,7 @@ from replidict.raft.outbox import Outbox
 from replidict.raft.replication import Replication
 from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
 
-PATIENCE = 0.002
+ASK_ALL_AFTER = 0.002
 """How long the leader waits for the first subset of members before it asks all of them (rule 2), in seconds."""
 
 Answer = Callable[[int | None], None]
@@ -121,7 +121,7 @@ class ReadIndex:
             self._all_asked_at = now
             self.due = now + heartbeat
         else:
-            self.due = min(self.due, now + PATIENCE)
+            self.due = min(self.due, now + ASK_ALL_AFTER)
 
     def on_confirm_leader(self, peer: Peer, message: ConfirmLeader) -> None:
         """Follower: answer a leader that asks whether there is a higher term (rule 2)."""
@@ -129,7 +129,7 @@ class ReadIndex:
         if message.term > state.term or (message.term == state.term and state.leader is None):
             self._elections.step_down(message.term, peer.address)
         if message.term == state.term:
-            self._elections.heard_leader()
+            self._elections.on_leader_message()
         reply = LeaderConfirmed(state.term, message.round)
         if state.store.term_pending:
             self._outbox.send_after_commit(peer, reply)  # the term must be on disk first
@@ -150,7 +150,7 @@ class ReadIndex:
         """Pass the read index to each read whose round has been confirmed by a majority."""
         while self.unconfirmed and self.unconfirmed[0][0] <= self._rounds.confirmed:
             _, index, answer = self.unconfirmed.pop(0)
-            self.due = self._state.clock() + PATIENCE if self.unconfirmed else float("inf")
+            self.due = self._state.clock() + ASK_ALL_AFTER if self.unconfirmed else float("inf")
             answer(index)
 
     # -- followers --------------------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ class ReadIndex:
         self._lease_ended_in = self._state.term
         self.lease_until = float("-inf")
 
-    def heard_leader(self, message: AppendEntries) -> None:
+    def on_leader_message(self, message: AppendEntries) -> None:
         """Follower: work out how recent this copy will be once it has applied the log up to the message's commit index.
 
         `echo` is a timestamp from this follower's own clock, which the leader has sent back. The message was therefore

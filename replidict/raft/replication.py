@@ -74,7 +74,7 @@ class Replication:
         self._digest_comparison.reset()
         # `send` computes these values once for all followers: the time on this node's clock, the age of the last
         # confirmed round, and the cluster's time.
-        self._said = float("-inf"), 0.0, 0
+        self._header_fields = float("-inf"), 0.0, 0
         self.commit_due = float("inf")
         """When the next `CommitTo` is due, on this node's clock."""
 
@@ -162,13 +162,13 @@ class Replication:
 
     def _send(self, peer: Peer, prev_index: int, prev_term: int, entries: list[Entry], now: float) -> bool:
         state, rounds, digest_comparison = self._state, self.rounds, self._digest_comparison
-        if now != self._said[0]:
+        if now != self._header_fields[0]:
             if now - rounds.began_at >= state.options.heartbeat / 4:
                 rounds.begin(now)
                 self._disk_full = not state.has_room()
             age = now - rounds.confirmed_at if state.committed_in_term else float("inf")
-            self._said = now, age, state.tell_time()
-        _, age, time = self._said
+            self._header_fields = now, age, state.time_for_followers()
+        _, age, time = self._header_fields
         latest, told = digest_comparison.latest, peer.digest
         message = AppendEntries(
             state.term,
@@ -203,7 +203,7 @@ class Replication:
         if message.round > self.rounds.answered.get(peer, 0):
             self.rounds.answer(peer, message.round)
         if message.digest is not None:
-            self._digest_comparison.hear_answer(peer, message.digest)
+            self._digest_comparison.on_peer_digest(peer, message.digest)
         if message.success:
             if message.match_index > state.log.last_index:
                 raise StorageError(
@@ -264,11 +264,15 @@ class Follower:
         outbox: Outbox,
         log: ReplicatedLog,
         elections: Elections,
-        heard_leader: Callable[[AppendEntries], None],
+        on_leader_message: Callable[[AppendEntries], None],
         digest_comparison: DigestComparison,
     ) -> None:
         self._state, self._outbox, self._log = state, outbox, log
-        self._elections, self._heard_leader, self._digest_comparison = elections, heard_leader, digest_comparison
+        self._elections, self._on_leader_message, self._digest_comparison = (
+            elections,
+            on_leader_message,
+            digest_comparison,
+        )
         self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
@@ -278,12 +282,12 @@ class Follower:
             self._outbox.send_after_commit(peer, AppendReply(state.term, False, 0, message.round))
             return
         self._elections.follow(peer, message.term)
-        self._heard_leader(message)
-        state.hear_time(message.clock)
+        self._on_leader_message(message)
+        state.set_time(message.clock)
         state.refuses_values = message.disk_full
         full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
-            self._digest_comparison.hear_leader(peer.address, message.digest, message.agreed)
+            self._digest_comparison.on_leader_digests(peer.address, message.digest, message.agreed)
         digest, self._digest_comparison.answer = self._digest_comparison.answer, None
         match_index = self._match(message)
         if match_index is None:

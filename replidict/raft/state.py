@@ -264,12 +264,12 @@ class RaftState:
         self.refuses_values = False
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
         # Callbacks provided by `ClockKeeper`, the cluster's clock. The leader calls `before_timed` before it appends an
-        # entry that needs the time, and `tell_time` to get the time that it sends to the followers. A follower passes
-        # that time to `hear_time`. Before it answers a read, the leader calls `expire_due`, which appends a `Tick` if a
-        # key has expired and returns the index of the last `Tick` that removes a key.
+        # entry that needs the time, and `time_for_followers` to get the time that it sends to the followers. A follower
+        # passes that time to `set_time`. Before it answers a read, the leader calls `expire_due`, which appends a
+        # `Tick` if a key has expired and returns the index of the last `Tick` that removes a key.
         self.before_timed: Callable[[], None] = lambda: None
-        self.tell_time: Callable[[], int] = lambda: 0
-        self.hear_time: Callable[[int], None] = lambda milliseconds: None
+        self.time_for_followers: Callable[[], int] = lambda: 0
+        self.set_time: Callable[[int], None] = lambda milliseconds: None
         self.expire_due: Callable[[], int] = lambda: 0
         self.attentive: Callable[[], bool] = lambda: False
         """Returns whether a watcher or another caller on this node is waiting for the next commit."""

@@ -63,7 +63,7 @@ THREADS = 4
 ATTACHED = "attached processes"
 CHUNK_BYTES = 256 * 1024
 CATCH_UP = 4
-STANDING_EVERY = 1.0
+STATUS_INTERVAL = 1.0
 
 
 class NodeProcess(logging.Handler):
@@ -158,9 +158,9 @@ class AttachedProcesses:
         self._workers = Workers(f"replidict {node.engine.address} attached", THREADS)
         self._route: object = None
         self._routes = 0
-        self._told: object = None
+        self._reported: object = None
         self._expired = 0
-        self._tell_at = 0.0
+        self._report_at = 0.0
         self._entries: tuple[int, int, bytes] = 0, 0, b""  # the last `Entries` message: first index, last index, body
         self._watch()
         node.after_step = self.step
@@ -199,15 +199,17 @@ class AttachedProcesses:
             sock.close()
             return
         process = _Process(pid)
-        process.connection = unix.UnixConnection(sock, engine.poller, partial(self._hear, process), self._stir)
+        process.connection = unix.UnixConnection(
+            sock, engine.poller, partial(self._on_message, process), self._request_full_step
+        )
         self._processes[sock.fileno()] = process
 
-    def _stir(self) -> None:
+    def _request_full_step(self) -> None:
         self._node.engine.needs_full_step = True
 
     # -- messages from processes --------------------------------------------------------------------------------------
 
-    def _hear(self, process: _Process, body: bytearray) -> None:
+    def _on_message(self, process: _Process, body: bytearray) -> None:
         try:
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -225,26 +227,26 @@ class AttachedProcesses:
             case msg.Attach():
                 self._attach(process, message)
             case msg.GiveWay() if self._node_process is None:
-                self._say(process, msg.AttachRefused("the process that runs this node does not give way"))
+                self._send(process, msg.AttachRefused("the process that runs this node does not give way"))
             case msg.Leave() | msg.GiveWay():
                 process.leaves = message
                 process.connection.end("it has closed its dict")
             case msg.AskIndex(number):
-                self._node.engine.read_index.ask(lambda index: self._say(process, msg.Said(number, index)))
+                self._node.engine.read_index.ask(lambda index: self._send(process, msg.Reply(number, index)))
             case msg.ChangeMembers() | msg.GetMembers() | msg.MakeBackup():
                 work = partial(self._serve, process, message)
                 if not self._workers.put((id(process), message.number), work):
-                    self._say(process, msg.Said(message.number, error="ReplidictError", text=NO_THREAD))
-        self._stir()
+                    self._send(process, msg.Reply(message.number, error="ReplidictError", text=NO_THREAD))
+        self._request_full_step()
 
-    def _say(self, process: _Process, message: msg.FromHost) -> None:
+    def _send(self, process: _Process, message: msg.FromHost) -> None:
         process.connection.send(msg.encode(message))
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
-            self._say(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
+            self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
             return
         if message.version != msg.VERSION:
             why = (
@@ -265,16 +267,16 @@ class AttachedProcesses:
             process.pid, process.accepted = process.pid or message.pid, True
             settings = None if self._node_process is None else self._node_process.settings
             alone = node.is_founder_alone
-            self._say(process, msg.Attached(identity.cluster_id, identity.node_id, identity.address, settings, alone))
+            self._send(process, msg.Attached(identity.cluster_id, identity.node_id, identity.address, settings, alone))
             if message.in_use is False:
                 return
             process.leases.update(message.leases)
             process.sent = message.applied if message.node_id else -1
             process.attached, process.leaves, process.takes_lines = next(self._order), None, message.in_use is not None
-            self._told = None
+            self._reported = None
             logger.info("%s: process %s attached", node.engine.address, process.pid)
             return
-        self._say(process, msg.AttachRefused(why))
+        self._send(process, msg.AttachRefused(why))
 
     def _forward(self, process: _Process, command: bytes) -> None:
         """Check a command (rule 4), and send it to the leader."""
@@ -292,10 +294,10 @@ class AttachedProcesses:
 
     def _pass_on(self, process: _Process) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
-        while process.commands and self._node.engine.forwarding.send(self._fitting(process, process.commands[0])):
+        while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process, process.commands[0])):
             process.commands.popleft()
 
-    def _fitting(self, process: _Process, command: bytes) -> bytes:
+    def _trim_to_fit(self, process: _Process, command: bytes) -> bytes:
         """Return the command to forward. If a batch doesn't fit on the disk, its operations that store values are
         dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
         drops operations here."""
@@ -305,7 +307,7 @@ class AttachedProcesses:
             if isinstance(batch, cmd.Batch):
                 others = [each for each in batch.operations if not stores_value(each)]
                 if len(others) < len(batch.operations):
-                    self._told = None  # report the free space to the processes before they apply this batch
+                    self._reported = None  # report the free space to the processes before they apply this batch
                     # A process of release 0.2.0 expects the results of all operations, or none.
                     return cmd.encode(replace_in(batch, operations=others if process.takes_lines else []))
         return command
@@ -320,7 +322,7 @@ class AttachedProcesses:
             self._watch()
         if not self._processes:
             return
-        self._notice_gone()
+        self._handle_disconnects()
         self._report_status(now)
         self._pass_lines()
         for process in self._processes.values():
@@ -346,7 +348,7 @@ class AttachedProcesses:
         else:
             store.wanted_after.pop(ATTACHED, None)
 
-    def _notice_gone(self) -> None:
+    def _handle_disconnects(self) -> None:
         """End the leases of disconnected processes (rule 3), and close their connections.
 
         A node process does not close its last connection, but passes it to the main thread, which keeps it open until
@@ -356,7 +358,7 @@ class AttachedProcesses:
         """
         gone = [fd for fd, process in self._processes.items() if process.connection.dead]
         for process in [self._processes.pop(fd) for fd in gone]:
-            self._told = None
+            self._reported = None
             if process.attached:
                 why = process.connection.why
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
@@ -371,10 +373,10 @@ class AttachedProcesses:
         lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
         for process in self._processes.values():
             while lines and process.takes_lines and not (process.connection.full or process.connection.dead):
-                self._say(process, lines.popleft())
+                self._send(process, lines.popleft())
 
     def _report_status(self, now: float) -> None:
-        """Queue the node's status for all processes whenever it changes, and at least every `STANDING_EVERY`
+        """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
         seconds."""
         node, engine = self._node, self._node.engine
         route = engine.forwarding.route()
@@ -388,9 +390,9 @@ class AttachedProcesses:
         state, full = engine.state, not engine.state.has_room()
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full
         expired = node.machine.hidden_by if node.reads.ahead else 0
-        if told == self._told and now < self._tell_at and expired in (0, self._expired):
+        if told == self._reported and now < self._report_at and expired in (0, self._expired):
             return
-        self._told, self._tell_at, self._expired = told, now + STANDING_EVERY, expired
+        self._reported, self._report_at, self._expired = told, now + STATUS_INTERVAL, expired
         if engine.forwarding.alone:
             node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
         level = node.feature_level
@@ -403,7 +405,7 @@ class AttachedProcesses:
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
         status = replace(self.status(), sharing="attached")
         time = node.cluster_clock.now()
-        standing = msg.Standing(number, status, time, now, fresh_as_of, too_high, final, full, expired)
+        standing = msg.NodeStatus(number, status, time, now, fresh_as_of, too_high, final, full, expired)
         body = msg.encode(standing)
         for process in self._processes.values():
             process.status = body
@@ -422,7 +424,7 @@ class AttachedProcesses:
             if process.rows is not None:
                 rows = next(process.rows, [])
                 process.state_bytes += sum(map(_size_of, rows))
-                self._say(process, msg.Rows(rows, last=not rows))
+                self._send(process, msg.Rows(rows, last=not rows))
                 process.rows = process.rows if rows else None
             elif process.sent >= engine.state.last_applied:
                 if process.state_at is not None and process.applied >= process.state_at:
@@ -448,7 +450,7 @@ class AttachedProcesses:
         machine, applied = self._node.machine, self._node.machine.applied_index
         sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
         header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, dict(machine.kept))
-        self._say(process, header)
+        self._send(process, header)
         rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
         process.rows = in_parts(rows, _size_of, CHUNK_BYTES)
         process.sent, process.state_at, process.state_bytes = applied, applied, 0
@@ -457,29 +459,29 @@ class AttachedProcesses:
 
     def _serve(self, process: _Process, request: msg.Request) -> None:
         try:
-            said = self._said(request)
+            said = self._reply_to(request)
         except (ReplidictError, ValueError, OSError) as error:
-            said = msg.said_error(request.number, error)
+            said = msg.error_reply(request.number, error)
         except Exception:
             logger.exception("%s: could not do what process %s asked", self._node.engine.address, process.pid)
             why = "an internal error of the process that runs the node: see its log"
-            said = msg.Said(request.number, error="ReplidictError", text=why)
+            said = msg.Reply(request.number, error="ReplidictError", text=why)
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
-            self._node.call(lambda: self._say(process, said))
+            self._node.call(lambda: self._send(process, said))
 
-    def _said(self, request: msg.Request) -> msg.Said:
+    def _reply_to(self, request: msg.Request) -> msg.Reply:
         match request:
             case msg.ChangeMembers(number, change, seconds):
                 if isinstance(change, TransferTo):
                     self._cluster.hand_over(change.address, seconds)
                 else:
                     self._cluster.change(change, seconds)
-                return msg.Said(number)
+                return msg.Reply(number)
             case msg.GetMembers(number):
-                return msg.Said(number, members=list(self._cluster.members()))
+                return msg.Reply(number, members=list(self._cluster.members()))
             case msg.MakeBackup(number, path):
                 made = self._backups.make(path)
-                return msg.Said(number, backup=(str(made.path), made.revision, made.index, made.keys, made.size))
+                return msg.Reply(number, backup=(str(made.path), made.revision, made.index, made.keys, made.size))
 
     # -- closing ------------------------------------------------------------------------------------------------------
 
@@ -489,7 +491,7 @@ class AttachedProcesses:
         done = Latch()
 
         def look() -> None:
-            self._notice_gone()
+            self._handle_disconnects()
             if self._node.proposals.busy:
                 # This empty command is applied after those that end the leases.
                 self._node.leases.submit_until_applied(cmd.EndLeases([]), done.set)
@@ -512,7 +514,7 @@ class AttachedProcesses:
             self._pass_lines()
             for process in self._processes.values():
                 if process.takes_lines:  # a process of release 0.2.0 would not look for another node
-                    self._say(process, msg.AttachRefused(text, try_again=True))
+                    self._send(process, msg.AttachRefused(text, try_again=True))
         self._workers.close()
         self._node.engine.poller.unsubscribe(self._listener.fileno())
         self._listener.close()

@@ -51,7 +51,7 @@ with suppress(ImportError):  # neither exists on Windows, where a dict can't be 
 GRACE = 3.0
 """How long a node process waits for another connection after the last program has died, in seconds."""
 
-LOOK_EVERY = 0.5
+POLL_INTERVAL = 0.5
 STOP_WITHIN = 45.0
 """How long the node process waits for its programs to disconnect after a stop signal, in seconds. This is longer
 than the 30 s that gunicorn gives its workers, and shorter than the 90 s after which systemd kills a service."""
@@ -173,7 +173,7 @@ class NodeStart:
     def __init__(self, directory: Directory, settings: msg.NodeSettings) -> None:
         """Start the process, and pass it the directory's lock. Raises `OSError` or `ReplidictError` if it can't be
         started."""
-        self._path, self._heard = directory.path, b""
+        self._path, self._output = directory.path, b""
         self._channel = open_closed_in_child(_Channel)
         try:
             if sys.platform == "win32":
@@ -217,16 +217,16 @@ class NodeStart:
             try:
                 if not (data := self._channel.ours.recv(65536)):
                     break
-                self._heard += data
+                self._output += data
             except ConnectionResetError:
                 pass  # the process exited before it had read all its input; its output can still be received
             except (BlockingIOError, TimeoutError):
                 return False
         self.close()
-        printed, mark, said = self._heard.partition(_MARK)
+        printed, mark, said = self._output.partition(_MARK)
         if mark:
             answer = msg.decode_from_host(said)
-            assert isinstance(answer, msg.Said)
+            assert isinstance(answer, msg.Reply)
             msg.raise_error(answer)
         elif printed:
             why = printed.decode(errors="replace").strip()
@@ -240,7 +240,7 @@ class NodeStart:
             os.waitpid(self._first, 0)
 
 
-def bury(pid: int | None) -> None:
+def reap(pid: int | None) -> None:
     """Reap a node process that has exited, if it is a child of this process. That happens only if this process adopts
     orphans, as PID 1 in a container does."""
     if sys.platform == "win32":
@@ -287,13 +287,13 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
     process = NodeProcess(settings)
-    life = _Life(process)
+    life = _Lifetime(process)
     host = None
     try:
         host = _open(path, lock, process)
-        answer = msg.Said(0)
+        answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
-        answer = msg.said_error(0, error)
+        answer = msg.error_reply(0, error)
     with suppress(OSError):  # raised if the program has exited, or has found another node process
         channel.sendall(_MARK + msg.encode(answer))
     channel.detach()
@@ -337,7 +337,7 @@ class _NoCodec:
         )
 
 
-class _Life:
+class _Lifetime:
     """Decides when the process exits."""
 
     def __init__(self, process: NodeProcess) -> None:
@@ -358,7 +358,7 @@ class _Life:
         until = clock() + GRACE
         while host.node.failure is None:
             with suppress(Empty):
-                message, sock = self._process.gone.get(timeout=LOOK_EVERY)
+                message, sock = self._process.gone.get(timeout=POLL_INTERVAL)
                 if isinstance(message, msg.GiveWay) and sys.platform != "win32":
                     lock = [os.dup(each) for each in host.directory.lock.descriptors]
                     host.directory.lock.handed_over()

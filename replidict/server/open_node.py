@@ -36,7 +36,7 @@ from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
-from replidict.storage.directory import DISK_CURE, Beginning, Directory, InUseError, founded_by
+from replidict.storage.directory import DISK_ADVICE, Directory, InitialState, InUseError, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Identity, old_clusters
 from replidict.storage.store import Store
@@ -99,7 +99,7 @@ class StopCallbacks:
 # blocked.
 
 
-LOOK_EVERY = 5.0
+POLL_INTERVAL = 5.0
 """How often to check for new certificates, in seconds. A new file is not read until it has been unchanged for this
 long, because someone may still be copying it."""
 
@@ -147,7 +147,7 @@ def _renew_certificates(address: str, security: Security) -> None:
 #    again: SQLite would rely on locks that only the parent holds, and could overwrite the parent's later writes.
 
 
-FAREWELL = 1.0
+REVOKE_TIMEOUT = 1.0
 """How long `close` waits for this process's leases to be revoked, in seconds."""
 
 
@@ -231,10 +231,10 @@ class OpenNode:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
-                    self._helpers.append(RegularWork("certificates", renew, LOOK_EVERY))
+                    self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
             self._log_writer = LogWriter()
             cleanup.pop_all()
-        self._ticker = Ticker(self.node, self._waker, self._end, self._let_go, self.directory.lock.check)
+        self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self.directory.lock.check)
         _open_hosts.add(self)
         if not workers_will_be_forked():
             self._start()
@@ -276,7 +276,7 @@ class OpenNode:
         _files.add(directory.file)
         cleanup.callback(_files.discard, directory.file)
         if join is not None:
-            joined = directory.create_database(address, partial(_let_in, directory, address, settings.listen, join))
+            joined = directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
         elif directory.create_database(address, partial(_found, directory, settings.founders)):
             cleanup.callback(directory.file.unlink)
             cleanup.callback(directory.mark.unlink, missing_ok=True)
@@ -289,7 +289,7 @@ class OpenNode:
         try:
             mark = HighWaterMark(directory.mark) if durability == "fsync" else None
         except OSError as error:
-            raise StorageError(f"{directory.mark}: can't be opened: {error.strerror}. {DISK_CURE}") from error
+            raise StorageError(f"{directory.mark}: can't be opened: {error.strerror}. {DISK_ADVICE}") from error
         if mark is not None:
             cleanup.callback(mark.close)
         file = directory.file.absolute()
@@ -337,7 +337,7 @@ class OpenNode:
         self._handed_over = self._handed_over or not can_wait
         if can_wait and farewell:
             self.futures.await_answers()
-            seconds = FAREWELL if self.node.engine.state.leader is not None else 0.0
+            seconds = REVOKE_TIMEOUT if self.node.engine.state.leader is not None else 0.0
             self.node.leases.end_all(seconds)
             if self._attached is not None:
                 self._attached.await_ended_leases(seconds)
@@ -387,7 +387,7 @@ class OpenNode:
             self._request_handler.close()
         self.backups.end(error)
 
-    def _let_go(self) -> None:
+    def _release_resources(self) -> None:
         """Release the directory and everything else that the node used. Called when the node's thread exits."""
         self.futures.finish()
         self._waker.close()
@@ -524,13 +524,13 @@ def _network(identity: Identity, settings: NodeSettings, security: Security, cle
     return transport
 
 
-def _let_in(directory: Directory, address: str, listen: str | None, join: Joiner) -> Beginning:
+def _admit(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
     for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
         sock.close()
     return join.join_cluster(directory.new_identity())
 
 
-def _found(directory: Directory, founders: list[str]) -> Beginning:
+def _found(directory: Directory, founders: list[str]) -> InitialState:
     if directory.joining.exists():
         raise ValueError(
             f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "

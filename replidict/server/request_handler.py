@@ -52,7 +52,7 @@ from replidict.version import Release
 
 PART_BYTES = 256 * 1024
 
-LOOK_SECONDS = 1.0
+CHECK_INTERVAL = 1.0
 """If there is no change for this many seconds, check that the client is still connected, and send it the current
 revision."""
 
@@ -92,7 +92,7 @@ def changes_for(
                 told = found.revision
                 continue
             try:
-                woken.get(timeout=LOOK_SECONDS)
+                woken.get(timeout=CHECK_INTERVAL)
             except Empty:
                 if cursor.read() is None and cursor.revision > told:
                     told = cursor.revision
@@ -290,7 +290,7 @@ class RequestHandler:
             case msg.TransferRequest():
                 self._cluster.hand_over(None if request.to is None else member_of(request.to), left)
             case msg.SupersedeRequest():
-                self._hear_of_successor(request)
+                self._on_successor(request)
             case msg.CheckEntriesRequest():
                 self._check_entries(request, left)
             case _:
@@ -330,7 +330,7 @@ class RequestHandler:
             case msg.GetMembersRequest():
                 return msg.MembersAnswer(request.id, list(self._cluster.members()))
             case msg.JoinRequest():
-                return self._let_in(request, left)
+                return self._admit(request, left)
         raise AssertionError(request)
 
     # -- the dict -----------------------------------------------------------------------------------------------------
@@ -443,7 +443,7 @@ class RequestHandler:
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 
-    def _let_in(self, request: msg.JoinRequest, left: float) -> Answer:
+    def _admit(self, request: msg.JoinRequest, left: float) -> Answer:
         _check_id("node_id", request.node_id)
         member_of(request.address)
         # Only lowercase the address. A node of release 0.2.0 would not recognize its own address if it were normalized
@@ -462,7 +462,7 @@ class RequestHandler:
             members.voters, members.learners, members.node_ids, members.readers,
         )  # fmt: skip
 
-    def _hear_of_successor(self, request: msg.SupersedeRequest) -> None:
+    def _on_successor(self, request: msg.SupersedeRequest) -> None:
         # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
         at = dt.datetime.fromisoformat(request.at).isoformat()
         said = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)

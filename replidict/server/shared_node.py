@@ -36,8 +36,15 @@ from replidict.options import NO_NETWORK, Options
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
-from replidict.server.node_process import PAUSE, NodeStart, bury, joining
-from replidict.server.open_node import FAREWELL, StopCallbacks, another_address, close_all, founded_alone, warn_unclosed
+from replidict.server.node_process import PAUSE, NodeStart, joining, reap
+from replidict.server.open_node import (
+    REVOKE_TIMEOUT,
+    StopCallbacks,
+    another_address,
+    close_all,
+    founded_alone,
+    warn_unclosed,
+)
 from replidict.status import Member, Status
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.threads import OWN_THREADS, Latch, clock, in_node_thread, in_own_thread
@@ -68,7 +75,7 @@ class AttachedAdmin:
 
     def __init__(self, node: AttachedCopy, patience: float) -> None:
         """`patience` is the timeout for requests that have none of their own, in seconds."""
-        self._node, self._patience = node, patience
+        self._node, self._timeout = node, patience
 
     def hand_over(self, to: str | None, seconds: float) -> None:
         """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the host
@@ -86,16 +93,16 @@ class AttachedAdmin:
 
     def members(self) -> tuple[Member, ...]:
         """Return all members of the cluster."""
-        deadline = clock() + self._patience
+        deadline = clock() + self._timeout
         while (said := self._ask(msg.GetMembers, max(deadline - clock(), 0.0))) is None:
             if clock() >= deadline:
-                raise ReplidictError(f"the process that runs the node has not answered within {self._patience:g} s")
+                raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
         return tuple(said.members)
 
     def make(self, path: str | os.PathLike[str]) -> Backup:
         """Have the host write a backup to this path."""
         target = os.fspath(Path(path).absolute())
-        said = self._ask(lambda number: msg.MakeBackup(number, target), self._patience, lasting=True)
+        said = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
         if said is None or said.backup is None:
             raise ReplidictError(
                 f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
@@ -110,7 +117,7 @@ class AttachedAdmin:
             )
         return made
 
-    def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Said | None:
+    def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
         """Send the host a request, and return its answer. Returns None if the host has exited or does not answer in
         time.
 
@@ -121,10 +128,10 @@ class AttachedAdmin:
             raise_copy(node.failure)
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
-        answers: list[msg.Said | None] = []
+        answers: list[msg.Reply | None] = []
         heard = Latch()
 
-        def hear(answer: msg.Said | None) -> None:
+        def hear(answer: msg.Reply | None) -> None:
             answers.append(answer)
             heard.set()
 
@@ -137,7 +144,7 @@ class AttachedAdmin:
             time.sleep(PAUSE)
         while not heard.wait(max(deadline - clock(), 0.0) + GRACE):
             standing = node.engine.standing
-            if not lasting or standing is None or clock() > standing.at + GRACE + self._patience:
+            if not lasting or standing is None or clock() > standing.at + GRACE + self._timeout:
                 return None
         said = answers[0]
         if said is not None:
@@ -162,13 +169,13 @@ class AttachedAdmin:
 TRY_AGAIN = 0.5
 """If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
 
-LOOK_AGAIN = 0.1
+RECONNECT_DELAY = 0.1
 """Seconds before reconnecting if the node has temporarily refused this program or runs with different options."""
 
 LEAVE_WITHIN = 3.0
 """How long `close` waits until the node process has released the directory, in seconds."""
 
-USED_UP = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
+EXHAUSTED = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
 """The `errno` values for resource exhaustion, which may be temporary."""
 
 
@@ -191,7 +198,7 @@ class SharedNode:
         """
         self.path = absolute(path)
         self.stop_callbacks = StopCallbacks()
-        self._settings, self._attach_only, self._patience = settings, settings is None, patience
+        self._settings, self._attach_only, self._timeout = settings, settings is None, patience
         self._log_throttle = LogThrottle(str(self.path))
         self._closing = False
         self._node = self.bare_node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
@@ -216,12 +223,12 @@ class SharedNode:
         self._log_writer = LogWriter()
         self._to_start = {"thread": True}  # popped once: by `_start` to start the thread, or by `close` to prevent that
         self.futures = Futures(self._node, f"{OWN_THREADS}futures")
-        self.cluster = self.backups = AttachedAdmin(self._node, self._patience)
+        self.cluster = self.backups = AttachedAdmin(self._node, self._timeout)
 
     # -- the connection -----------------------------------------------------------------------------------------------
 
     def _connect(self) -> None:
-        deadline = clock() + self._patience
+        deadline = clock() + self._timeout
         hello = msg.encode(msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=False))
         while True:
             refusal: ValueError | ReplidictError | None = None
@@ -236,11 +243,11 @@ class SharedNode:
                         self._unused = None
                 sock.close()
             if self._starting is None and clock() >= deadline:
-                raise refusal or self._nobody_answers()
+                raise refusal or self._attach_timeout()
             if sock is not None:
-                time.sleep(PAUSE if refusal is None else LOOK_AGAIN)
+                time.sleep(PAUSE if refusal is None else RECONNECT_DELAY)
 
-    def _nobody_answers(self) -> ReplidictError:
+    def _attach_timeout(self) -> ReplidictError:
         """Return the error for a program that could not attach in time."""
         if self.path.is_dir():
             try:
@@ -248,10 +255,10 @@ class SharedNode:
             except InUseError:
                 return ReplidictError(
                     f"{self.path}: another process has this directory open, but no program could attach to it for "
-                    f"{self._patience:g} s. If it was opened without share=True, give share=True there, too. If the "
+                    f"{self._timeout:g} s. If it was opened without share=True, give share=True there, too. If the "
                     "node is still loading, give a longer timeout"
                 )
-        return self._node.not_shown(self._patience)
+        return self._node.copy_timeout(self._timeout)
 
     def _check(self, said: msg.FromHost) -> ValueError | ReplidictError | None:
         """Check the node's address and options. Errors that the caller should retry are returned, not raised:
@@ -339,14 +346,14 @@ class SharedNode:
         locked, the node's settings are unknown, or the last attempt has just failed."""
         if self._settings is None or clock() < self._start_at:
             return False
-        bury(self._node_pid)
+        reap(self._node_pid)
         try:
             self._starting = NodeStart(Directory(self.path), self._settings)
         except InUseError:
             return False
         except (OSError, StorageError) as error:
             cause = error.__cause__
-            if isinstance(error, StorageError) and not (isinstance(cause, OSError) and cause.errno in USED_UP):
+            if isinstance(error, StorageError) and not (isinstance(cause, OSError) and cause.errno in EXHAUSTED):
                 raise
             raise ReplidictError(f"{self.path}: can't start the process that runs the node: {error}") from error
         return True
@@ -403,7 +410,7 @@ class SharedNode:
             return
         at_end_of_child(_close_open_nodes)
         self._waker = waker = Waker()
-        self._ticker = Ticker(self._node, waker, lambda error: None, self._let_go, lambda: None)
+        self._ticker = Ticker(self._node, waker, lambda error: None, self._release_resources, lambda: None)
         try:
             self._log_writer.start()
             self._ticker.start()
@@ -411,7 +418,7 @@ class SharedNode:
             self.close()
             raise ReplidictError(f"{self.path}: no thread can be started: {error}") from error
 
-    def _let_go(self) -> None:
+    def _release_resources(self) -> None:
         """Release what the thread used. Called when the thread exits."""
         self.futures.finish()
         if self._waker is not None:
@@ -435,7 +442,7 @@ class SharedNode:
         if ticker is not None:
             if can_wait:
                 self.futures.await_answers()
-                self._node.leases.end_all(FAREWELL if self._node.engine.accepted else 0.0)
+                self._node.leases.end_all(REVOKE_TIMEOUT if self._node.engine.accepted else 0.0)
             ticker.stop()
         if can_wait:
             if ticker is not None:
@@ -461,7 +468,7 @@ class SharedNode:
                 _, node = unix.peer_of(sock)
                 # A uWSGI worker must not wait here: it might get a second signal, and hang.
                 unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else LEAVE_WITHIN)
-                bury(node)
+                reap(node)
 
     def close_unreferenced(self) -> None:
         """Close the dict if the program has not done so. Called when the dict is no longer referenced, or when the

@@ -30,9 +30,9 @@ from replidict.security import Security
 from replidict.storage import schema
 from replidict.threads import OWN_THREADS, Latch, OwnThread
 
-LOOK_EVERY = 0.4  # time between attempts to connect, as a fraction of the election timeout
-LOOK_AGAIN_AFTER = 5.0, 600.0  # initial and maximum backoff after a node was ignored (rule 2), in seconds
-TELL_EVERY = 0.5  # seconds between requests to an old member
+POLL_INTERVAL = 0.4  # time between attempts to connect, as a fraction of the election timeout
+BACKOFF = 5.0, 600.0  # initial and maximum backoff after a node was ignored (rule 2), in seconds
+REQUEST_INTERVAL = 0.5  # seconds between requests to an old member
 CALL_SECONDS = 2.0
 REQUEST_SECONDS = 1.0
 LINES = 5  # the maximum number of log lines per minute, for each address and log level
@@ -47,7 +47,7 @@ class SupersedeNotifier(OwnThread):
         super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {place}")
         self._node, self._security, self._place, self._old = node, security, place, old
         self._stopping = Latch()
-        self._said = ""  # the last line logged
+        self._last_logged = ""  # the last line logged
         self._log_throttle = LogThrottle(node.engine.address)
 
     def stop(self) -> None:
@@ -56,8 +56,8 @@ class SupersedeNotifier(OwnThread):
 
     def _watch(self) -> None:
         place = self._place
-        pause, longest = LOOK_AGAIN_AFTER
-        while not self._stopping.wait(LOOK_EVERY * self._node.engine.state.options.election_timeout):
+        pause, longest = BACKOFF
+        while not self._stopping.wait(POLL_INTERVAL * self._node.engine.state.options.election_timeout):
             self._log_throttle.tick(self._node.engine.clock())
             if place in self._node.engine.state.members.all:
                 continue
@@ -65,17 +65,17 @@ class SupersedeNotifier(OwnThread):
                 with Client(place, security=self._security, timeout=CALL_SECONDS) as client:
                     if client.cluster_id in self._old:
                         open_closed_in_child(lambda: client)
-                        self._tell(client, self._old[client.cluster_id])
+                        self._notify(client, self._old[client.cluster_id])
                     elif client.cluster_id != self._node.store.identity.cluster_id:
                         raise ReplidictError("the node that runs there now is of another cluster")
             except (UnreachableError, NotCommitted, OutcomeUnknown):
-                pause, _ = LOOK_AGAIN_AFTER  # no node runs at this address, or it did not answer
+                pause, _ = BACKOFF  # no node runs at this address, or it did not answer
             except ReplidictError as error:
                 self._log(logging.INFO, f"can't be told that its cluster goes on here: {error}")
                 self._stopping.wait(pause)
                 pause = min(2 * pause, longest)
 
-    def _tell(self, client: Client, old: schema.Recovered) -> None:
+    def _notify(self, client: Client, old: schema.Recovered) -> None:
         """Repeat the request to an old member until `stop` is called. Raises an error if the member can't be reached or
         doesn't answer."""
         me = self._node.store.identity
@@ -94,12 +94,12 @@ class SupersedeNotifier(OwnThread):
             except (ReplidictError, ValueError) as error:
                 self._log(logging.ERROR, f"does not stop: {printable(str(error), TEXT_MAX)}")
             self._log_throttle.tick(self._node.engine.clock())
-            self._stopping.wait(TELL_EVERY)
+            self._stopping.wait(REQUEST_INTERVAL)
 
     def _log(self, level: int, text: str) -> None:
         """Log a message about the address, unless it repeats the previous message (rule 3)."""
-        if self._said != text:
-            self._said = text
+        if self._last_logged != text:
+            self._last_logged = text
             about = f"who was at {self._place} before the quorum was lost"
             self._log_throttle.log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
 

@@ -66,7 +66,7 @@ _MASK = 0xFFFFFFFF
 
 
 def check_wal(file: Path) -> str | None:
-    """Return an error text if the write-ahead log of this file is damaged, or None if it is not. Raises `OSError` if
+    """Return an error message if the write-ahead log of this file is damaged, or None if it is not. Raises `OSError` if
     the log can't be read.
 
     `file` must not be open in SQLite yet.
@@ -168,7 +168,7 @@ UNSYNCED = "unsynced"
 """Marker file: a power cut may have torn more than the last transaction of the write-ahead log. It is created with
 `durability="process"`, or if the log could not be emptied at startup."""
 
-PATIENCE = 0.1
+BUSY_TIMEOUT = 0.1
 """How long a write waits for another program that is reading the file, in seconds. Readers normally don't block writes.
 But a reader that finds SQLite's WAL index half written holds the write lock while it rereads the index."""
 
@@ -219,7 +219,7 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
         else:
             (file.parent / UNSYNCED).touch(mode=0o600)
         sync(file.parent)  # so that the new write-ahead log is still in the directory after a power cut
-        db.execute(f"PRAGMA busy_timeout = {round(PATIENCE * 1000)}")
+        db.execute(f"PRAGMA busy_timeout = {round(BUSY_TIMEOUT * 1000)}")
         unless_whole.pop_all()
     return db
 
@@ -323,8 +323,8 @@ def _refusing(file: Path) -> Iterator[None]:
     except directory.FAILURES as error:
         if directory.is_damage(error):
             raise _refusal(file, f"can't be opened: {error}") from error
-        raise StorageError(f"{file}: can't be opened: {error}. {directory.DISK_CURE}") from error
+        raise StorageError(f"{file}: can't be opened: {error}. {directory.DISK_ADVICE}") from error
 
 
 def _refusal(file: Path, what: str) -> StorageError:
-    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {directory.CURE}")
+    return StorageError(f"{file}: {what}. This node will not use it. If the file is damaged: {directory.DAMAGE_ADVICE}")

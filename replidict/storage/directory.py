@@ -46,7 +46,7 @@ from replidict.storage import schema
 logger = Logger(__name__)
 
 NAME = "lock"
-NEVER = f"Never remove `{NAME}`: it is not stale, the system releases it when a process ends"
+LOCK_ADVICE = f"Never remove `{NAME}`: it is not stale, the system releases it when a process ends"
 
 
 class _Locked:
@@ -69,7 +69,7 @@ class DirectoryLock:
         Raises `BlockingIOError` if another process holds the lock, or another `OSError` if locking fails."""
         self._file = directory / NAME
         self._held = [open_closed_in_child(partial(_Locked, each)) for each in handed_over]
-        self._taken_over = self._told = False
+        self._taken_over = self._logged = False
         if handed_over:
             return
         try:
@@ -123,11 +123,11 @@ class DirectoryLock:
                 return
             raise StorageError(
                 f"{self._file} was removed while this node ran, and another process created and locked another: two "
-                f"processes use one directory. This one has stopped. {NEVER}. Start one of the two again, alone"
+                f"processes use one directory. This one has stopped. {LOCK_ADVICE}. Start one of the two again, alone"
             ) from error
         except OSError as error:
-            if not self._told:  # log this only once, because `check` is called every second
-                self._told = True
+            if not self._logged:  # log this only once, because `check` is called every second
+                self._logged = True
                 if isinstance(error, FileNotFoundError):
                     logger.error(
                         "%s was removed or renamed while this node ran. If it was removed, all that the node holds is "
@@ -135,11 +135,13 @@ class DirectoryLock:
                         self._file.parent,
                     )
                 else:
-                    logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, NEVER)
+                    logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
             return
-        self._told = self._taken_over = False
+        self._logged = self._taken_over = False
         self._held.pop(1).close()
-        logger.warning("%s was removed while this node ran; it was recreated and locked again. %s", self._file, NEVER)
+        logger.warning(
+            "%s was removed while this node ran; it was recreated and locked again. %s", self._file, LOCK_ADVICE
+        )
 
     def handed_over(self) -> None:
         """Close the files without unlocking them, because another process now has their descriptors."""
@@ -219,14 +221,14 @@ def remove(path: Path) -> None:
 # Tells a damaged file from a full or failing disk, and measures the free space.
 
 
-CURE = (
+DAMAGE_ADVICE = (
     "a member of a cluster must never get an older file back, because it would forget votes and entries that others "
     "count on: remove it from the cluster and let it join again with an empty directory. A node without peers can be "
     "restored from a backup."
 )
 """What to do about a damaged file."""
 
-DISK_CURE = (
+DISK_ADVICE = (
     "Make sure the disk has space and is healthy, and that this user may write to every file in the directory, then "
     "open it again: what was acknowledged is there."
 )
@@ -243,7 +245,7 @@ too."""
 COMMIT_BYTES = 16 * 1024
 """The overhead of a commit in the write-ahead log, in bytes, not counting keys and values."""
 
-MEMORY_CURE = "Give the process more memory, then open it again: what was acknowledged is there."
+MEMORY_ADVICE = "Give the process more memory, then open it again: what was acknowledged is there."
 """What to do when a process is out of memory."""
 
 FAILURES = (sqlite3.Error, OSError, ValueError, msgspec.MsgspecError)
@@ -282,7 +284,7 @@ class Forecast:
         )
 
 
-def in_words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Return the message of an error. The message is prefixed with the error's class name, except for SQLite and
     operating system errors."""
     if isinstance(error, sqlite3.Error | OSError):
@@ -376,7 +378,7 @@ its cluster a second time. See `leave_note`."""
 _ID = re.compile(b"[0-9a-f]{32}")
 
 
-class Beginning(NamedTuple):
+class InitialState(NamedTuple):
     """The initial content of a new node's file: its cluster, its identity, and its members."""
 
     cluster_id: str
@@ -384,14 +386,14 @@ class Beginning(NamedTuple):
     members: schema.Members
 
 
-def founded_by(voters: Iterable[str]) -> Beginning:
+def founded_by(voters: Iterable[str]) -> InitialState:
     """Return the initial content for a founding member.
 
     All founders compute the same cluster id from the list of founders.
     """
     founders = sorted(voters)
     cluster_id = uuid.uuid5(uuid.NAMESPACE_OID, "replidict " + " ".join(founders)).hex
-    return Beginning(cluster_id, uuid.uuid4().hex, schema.Members(0, founders, []))
+    return InitialState(cluster_id, uuid.uuid4().hex, schema.Members(0, founders, []))
 
 
 def absolute(path: str | os.PathLike[str]) -> Path:
@@ -455,11 +457,11 @@ class Directory:
         if _ID.fullmatch(known):  # an earlier release may have left it half written
             return known.decode()
         node_id = uuid.uuid4().hex
-        _write_whole(self.joining, node_id)
+        _write_atomically(self.joining, node_id)
         return node_id
 
     def create_database(
-        self, address: str, begin: Callable[[], Beginning], fill: Callable[[sqlite3.Connection], None] | None = None
+        self, address: str, begin: Callable[[], InitialState], fill: Callable[[sqlite3.Connection], None] | None = None
     ) -> bool:
         """Create the node's file if there is none. Returns whether it was created.
 
@@ -480,7 +482,7 @@ class Directory:
             if left.exists():
                 raise StorageError(
                     f"{file} is missing, but {left.name} is there: the node's data was partly removed. Put the file "
-                    f"back; if it is lost: {CURE}"
+                    f"back; if it is lost: {DAMAGE_ADVICE}"
                 )
         restoring = self.path / f"{FILE_NAME}.restoring"
         if fill is None and restoring.exists():
@@ -566,7 +568,7 @@ def supersede(directory: Path, old: str, new: str, founder: str, at: str) -> str
         f"Its cluster {old} lost its quorum and continues as {new}, founded by {founder} on {at}: to bring this node "
         "back, give it an empty directory and have it join that one."
     )
-    _write_whole(directory / SUPERSEDED, f"{text}\n")
+    _write_atomically(directory / SUPERSEDED, f"{text}\n")
     return text
 
 
@@ -574,13 +576,13 @@ def leave_note(directory: Path, text: str) -> str:
     """Create the file `DIVERGED` with this text, so that the node is never opened again. Returns an empty string on
     success. On failure, returns a sentence to append to the node's error message."""
     try:
-        _write_whole(directory / DIVERGED, f"{text}\n")
+        _write_atomically(directory / DIVERGED, f"{text}\n")
     except StorageError as error:
         return f". It must not be started again as it is, but no note could be left that says so: {error}"
     return ""
 
 
-def _write_whole(path: Path, text: str) -> None:
+def _write_atomically(path: Path, text: str) -> None:
     """Write a file atomically, so that a crash can't leave it half written. Raises `StorageError`."""
     made = path.with_suffix(".new")
     try:
@@ -595,7 +597,7 @@ def _write_whole(path: Path, text: str) -> None:
         remove(made)
 
 
-def write_founding_facts(db: sqlite3.Connection, address: str, beginning: Beginning) -> None:
+def write_founding_facts(db: sqlite3.Connection, address: str, beginning: InitialState) -> None:
     """Write the first rows of a new node's table `fact`, such as its identity, its vote and its members."""
     known = named_among([*beginning.members.voters, *beginning.members.learners], address)
     facts = {

@@ -41,7 +41,7 @@ from replidict.machine.equality import place
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
-from replidict.storage.directory import CURE, Forecast, leave_note
+from replidict.storage.directory import DAMAGE_ADVICE, Forecast, leave_note
 from replidict.storage.log import log_rows
 from replidict.storage.state_table import kept_rows, key_rows, session_rows
 from replidict.storage.store import Store
@@ -61,7 +61,7 @@ each row, and if other threads are CPU-bound, reacquiring it takes a whole switc
 SHARE = 0.05
 """The maximum fraction of the node thread's time that is spent on scrubbing."""
 
-REST = 5.0
+PASS_INTERVAL = 5.0
 """A new pass over the file starts at least this many seconds after the previous one started. The first pass starts this
 many seconds after the node was opened."""
 
@@ -89,7 +89,7 @@ class Scrubber:
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
         self._began = clock()
-        self._due = self._began + REST if rate else float("inf")
+        self._due = self._began + PASS_INTERVAL if rate else float("inf")
         self._begin(0)
         if rate:
             store.table.on_moved = self._follow
@@ -104,7 +104,7 @@ class Scrubber:
         """Return the time at which the next piece is due, on the node's clock."""
         return self._due
 
-    def begin_anew(self) -> None:
+    def restart_pass(self) -> None:
         """Start from the first table again, because a snapshot has replaced the tables."""
         self._begin(0)
 
@@ -119,7 +119,7 @@ class Scrubber:
         if now < self._due:
             return
         if self._store.table.leftover:  # each piece would have to skip these rows
-            self._due = now + REST / 10
+            self._due = now + PASS_INTERVAL / 10
             return
         if self._part == 0:
             self._began = now
@@ -135,7 +135,7 @@ class Scrubber:
         self._due = now + max(max(self._size, 1024) / self._rate, (self._clock() - now) / SHARE)
         if over:
             self.passes, self.ended = self.passes + 1, now
-            self._due = max(self._due, self._began + REST)
+            self._due = max(self._due, self._began + PASS_INTERVAL)
 
     def _piece(self) -> bool:
         """Read a piece. Returns whether it was the last one of a pass."""
@@ -165,7 +165,7 @@ class Scrubber:
     def _differs(self, what: str) -> None:
         """Stop the node, and leave a note so that it is not started again (rule 4)."""
         text = f"{what} is not what this node has in memory, though its checksum is right"
-        note = f"{self._store.name}: {text}. One of the two has changed: {CURE}"
+        note = f"{self._store.name}: {text}. One of the two has changed: {DAMAGE_ADVICE}"
         raise self._store.broken(text + leave_note(self._directory, note))
 
     def _follow(self, changes: Changes) -> None:
@@ -269,7 +269,7 @@ class Scrubber:
 SHRINK_EVERY = 2.0
 """How often the number of free pages is checked, in seconds."""
 
-SHRINK_LOOKS = 10
+SHRINK_CHECKS = 10
 """How many recent checks are remembered. While there are writes, the lowest number of free pages in these checks
 determines how many pages are removed."""
 
@@ -291,8 +291,8 @@ class Shrinker:
     def __init__(self, store: Store, clock: Callable[[], float]) -> None:
         self._store, self._clock = store, clock
         self._due = clock() + SHRINK_EVERY
-        self._look_at = self._due
-        self._free = deque([0], maxlen=SHRINK_LOOKS)  # how many pages were free at each of the most recent checks
+        self._check_at = self._due
+        self._free = deque([0], maxlen=SHRINK_CHECKS)  # how many pages were free at each of the most recent checks
         self._surplus = 0  # how many pages to remove
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
@@ -308,7 +308,7 @@ class Shrinker:
         if now < self._due:
             return
         store, idle = self._store, self._store.commits == self._commits
-        if now >= self._look_at:
+        if now >= self._check_at:
             if idle and self._removes():
                 store.write_changes()
                 if not store.table.leftover:
@@ -320,7 +320,7 @@ class Shrinker:
                 logger.warning("%s: %s", store.name, warning)
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
-            self._look_at = now + SHRINK_EVERY
+            self._check_at = now + SHRINK_EVERY
         seconds, share = LEFTOVER if store.table.leftover else IDLE if idle else BESIDE_WRITES
         if store.table.leftover:
             store.delete_leftover(lambda: self._clock() > now + seconds)
@@ -333,7 +333,7 @@ class Shrinker:
         if self._surplus > 0 or store.table.leftover:
             self._due = now + (self._clock() - now) / share
         else:
-            self._due = self._look_at
+            self._due = self._check_at
 
     def _removes(self) -> bool:
         """Whether writing the latest changes to the state table will delete rows, which frees pages."""

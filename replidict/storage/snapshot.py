@@ -20,7 +20,7 @@ from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
 from replidict.machine.queues import Series
 from replidict.storage import directory, schema
-from replidict.storage.directory import FILE_NAME, Beginning, Directory, check_sqlite, remove
+from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_kept, has_large, put_facts
 from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows, unfinished
@@ -104,7 +104,7 @@ def check_source(uri: str, name: str) -> None:
     except (Damage, *directory.FAILURES) as error:
         if isinstance(error, Damage) or directory.is_damage(error):
             raise StorageError(
-                f"{name}: damaged: {error}. This node has stopped, and will not use the file: {directory.CURE}"
+                f"{name}: damaged: {error}. This node has stopped, and will not use the file: {directory.DAMAGE_ADVICE}"
             ) from error
 
 
@@ -274,7 +274,7 @@ def restore(backup: Path, path: Path, address: str) -> None:
     new = not path.exists()
     target = Directory(path)
     try:
-        made = target.create_database(address, lambda: Beginning(uuid.uuid4().hex, node_id, members), fill)
+        made = target.create_database(address, lambda: InitialState(uuid.uuid4().hex, node_id, members), fill)
     except BaseException:
         if new:
             shutil.rmtree(path, ignore_errors=True)

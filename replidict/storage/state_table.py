@@ -191,9 +191,9 @@ class StateTable:
             self._rest = REST_ENTRIES
         self._rows += rows
         self.bytes_behind += size
-        self._look()
+        self._update_due()
 
-    def _look(self) -> None:
+    def _update_due(self) -> None:
         self.due = not self._rest and (
             len(self._gathered) >= GATHER_ENTRIES
             or self._rows >= self._enough
@@ -219,7 +219,7 @@ class StateTable:
             self._rows -= len(changes.rows) + len(changes.deleted)
             self.bytes_behind -= changes.bytes
         self._taken = 0
-        self._look()
+        self._update_due()
 
     def write_small_step(self) -> schema.Applied:
         """As part of the caller's transaction, write a few of the oldest changes: at least enough to bring the buffer

@@ -155,7 +155,7 @@ class Store:
         self.term_pending = True
 
     def pin(self, address: str, node_id: str) -> str | None:
-        """Store the id of the node at an address. Returns an error text if another node was seen there before."""
+        """Store the id of the node at an address. Returns an error message if another node was seen there before."""
         known = self.pins.get(address)
         if known == node_id:
             return None
@@ -443,9 +443,9 @@ class Store:
             return self.broken(str(error))
         if isinstance(error, directory.FAILURES) and directory.is_damage(error):
             return self.broken(f"could not {verb}: {error}")
-        cure = directory.MEMORY_CURE if isinstance(error, MemoryError) else directory.DISK_CURE
+        cure = directory.MEMORY_ADVICE if isinstance(error, MemoryError) else directory.DISK_ADVICE
         return StorageError(
-            f"{self.name}: could not {verb}: {directory.in_words(error)}. This node has stopped and acknowledges "
+            f"{self.name}: could not {verb}: {directory.describe_error(error)}. This node has stopped and acknowledges "
             f"nothing more. {cure}"
         )
 
@@ -453,7 +453,7 @@ class Store:
         """Mark the store as permanently failed because its contents are damaged, and return the error. `what` describes
         the damage."""
         self._failed = StorageError(
-            f"{self.name}: {what}. The file is damaged, and this node will not use it: {directory.CURE}"
+            f"{self.name}: {what}. The file is damaged, and this node will not use it: {directory.DAMAGE_ADVICE}"
         )
         return self._failed
 

@@ -76,7 +76,7 @@ QUICK = Options(heartbeat=0.04, election_timeout=0.2, durability="process", snap
 PATIENCE = 60.0
 """How long to wait for the nodes before `TimeoutError` is raised, in seconds."""
 
-LOOK_EVERY = 0.002
+POLL_INTERVAL = 0.002
 """How often to check the state of the nodes, in seconds."""
 
 ATTEMPTS = 20
@@ -402,7 +402,7 @@ class Cluster:
             if clock() >= deadline:
                 states = [d.status() for d in self._dicts]
                 raise TimeoutError(f"gave up after {PATIENCE:g} s of waiting until {what}: {states}")
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL)
         return found
 
     def _elapse(self, seconds: float) -> None:

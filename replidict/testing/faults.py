@@ -131,7 +131,7 @@ def steal_lock(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], name: str) -> 
 # `Clock`: the clock of a test cluster.
 
 
-LOOK_EVERY = 0.01
+POLL_INTERVAL = 0.01
 """How often a waiting call checks whether its timeout has expired, in seconds."""
 
 
@@ -180,7 +180,7 @@ class Clock:
             return lock.acquire(blocking)
         end = self.time() + timeout
         while (left := end - self.time()) > 0:
-            if lock.acquire(timeout=min(left, LOOK_EVERY)):
+            if lock.acquire(timeout=min(left, POLL_INTERVAL)):
                 return True
         return lock.acquire(blocking=False)
 

@@ -105,7 +105,9 @@ class Clients:
         if len(self._clients) >= CLIENTS_MAX:
             idle = [client for client in self._clients.values() if client.idle]
             if not idle:
-                self._send_away(connection, f"this node has {CLIENTS_MAX} clients, its maximum: try another")
+                self._disconnect_with_error(
+                    connection, f"this node has {CLIENTS_MAX} clients, its maximum: try another"
+                )
                 return
             self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
         self._last += 1
@@ -124,11 +126,13 @@ class Clients:
         client = self._clients[number]
         size = sum(len(part) for part in msgspec.structs.astuple(request) if isinstance(part, bytes | str))
         if request.id in client.under_way or not request.id:
-            self._send_away(client.connection, f"the id {request.id} can't be used (again)")
+            self._disconnect_with_error(client.connection, f"the id {request.id} can't be used (again)")
         elif len(client.under_way) >= REQUESTS_MAX or self._bytes + size > self.room:
-            self._send_away(client.connection, f"too much at once: wait for the answers to {REQUESTS_MAX} requests")
+            self._disconnect_with_error(
+                client.connection, f"too much at once: wait for the answers to {REQUESTS_MAX} requests"
+            )
         elif self.on_request is None:
-            self._send_away(client.connection, "this node is not ready yet: try again")
+            self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
         else:
             begin_by = now + request.timeout if request.timeout else float("inf")
             client.under_way[request.id] = PendingRequest(request, size, begin_by)
@@ -161,7 +165,7 @@ class Clients:
             victim = min(large, key=lambda each: max(each.since, each.connection.heard_at))
             if victim.connection.idle:
                 victim.connection.session.forget()
-                self._send_away(victim.connection, "too much is asked at once, by several: try again")
+                self._disconnect_with_error(victim.connection, "too much is asked at once, by several: try again")
             else:
                 self._drop(victim.connection, "stalled", "the unsent answers to all clients take too much memory")
 
@@ -194,7 +198,7 @@ class Clients:
         """Whether a client is waiting for an answer."""
         return bool(self._clients[number].under_way)
 
-    def _send_away(self, connection: SocketConnection, why: str) -> None:
+    def _disconnect_with_error(self, connection: SocketConnection, why: str) -> None:
         self._part(connection, self.frame(FailedAnswer(0, "ReplidictError", why)))
 
 

@@ -63,7 +63,7 @@ class Pair:
         """The socket addresses that this side has yet to try."""
         self._pause = PAUSE_FIRST
         self._turned_at = now  # when `live` was last opened or lost
-        self._said: set[str] = set()  # the kinds of failures logged since the last connection
+        self._logged: set[str] = set()  # the kinds of failures logged since the last connection
         self._met = False  # whether the peer has ever connected
         self._missed_since = float("inf")
 
@@ -82,7 +82,7 @@ class Pair:
         """Use this connection from now on, because both sides have accepted each other."""
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
         self.targets, self._pause = [], PAUSE_FIRST
-        self._said.clear()
+        self._logged.clear()
         self._met = True
 
     def lost(self, now: float) -> bool:
@@ -104,9 +104,9 @@ class Pair:
                 level = logging.INFO
             else:
                 code = "missed"
-        if code in self._said:
+        if code in self._logged:
             return None
-        self._said.add(code)
+        self._logged.add(code)
         return level
 
     def _wait(self, now: float) -> None:
@@ -226,9 +226,9 @@ class Dialing:
 
 
 ROUNDS, ROUND_INTERVAL = 10, 0.01  # how many times a probe tries to connect, and the seconds between attempts
-PATIENCE = 1.0  # how long a probe waits for an answer, in seconds
+PROBE_TIMEOUT = 1.0  # how long a probe waits for an answer, in seconds
 
-_NO_WAY = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH})
+_UNUSABLE = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH})
 """Errors for addresses that this machine can't use at all, for instance IPv6 addresses if IPv6 is off."""
 
 
@@ -240,7 +240,7 @@ def refuses(host: str, port: int) -> bool:
     for _ in range(ROUNDS):
         codes: set[int | None] = set()
         for target in targets:
-            codes |= {_call(target)} - _NO_WAY
+            codes |= {_call(target)} - _UNUSABLE
             if codes - {errno.ECONNREFUSED}:
                 break
         if codes == {errno.ECONNREFUSED} or None in codes:
@@ -253,7 +253,7 @@ def _call(target: Target) -> int | None:
     """Connect to one address. Returns 0 if the connection was accepted, the error number if it failed, or None if there
     was no answer."""
     try:
-        with dial(target, PATIENCE) as sock:
+        with dial(target, PROBE_TIMEOUT) as sock:
             connected(sock)  # raises if this socket is connected to itself
             return 0
     except TimeoutError:

@@ -124,7 +124,7 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 
 
 HANDSHAKE_MAX_BYTES = 4096
-FIRST_WORDS_MAX_BYTES = 64 * 1024
+FIRST_INPUT_MAX_BYTES = 64 * 1024
 # The bodies of control frames are one byte long. A message is always longer, because it is a tagged msgpack array.
 PING, CLOSE = b"\x00", b"\x01"
 
@@ -233,7 +233,7 @@ class WireSession:
         if self._called is not None and self.tls is not None:
             self.tls.decrypt(b"")
         elif self._called is not None:
-            self._say_hello()
+            self._send_hello()
 
     def receive(self, data: bytes | memoryview) -> Iterable[Message | Request | Answer | Opened]:
         """Process received bytes. Yields `OPENED` once, and then messages. If one side is a client, the messages are
@@ -260,7 +260,7 @@ class WireSession:
                 data = self.tls.decrypt(data)
                 if self.state is SessionState.CALLING and self.tls.up:
                     self._check_name(self._called or "")
-                    self._say_hello()
+                    self._send_hello()
             for body in self._reader.cut(data):
                 if self.state is not SessionState.OPEN:
                     if self._advance(body):
@@ -319,9 +319,9 @@ class WireSession:
             self._check_hello(self._read_hello(body))
             self._derive(bytes(body))
             if calling:
-                self._say_proof()
+                self._send_proof()
             else:
-                self._say_hello()
+                self._send_hello()
             self.state = SessionState.AWAIT_PROOF
             return False
         if self.state is SessionState.AWAIT_PROOF:
@@ -330,7 +330,7 @@ class WireSession:
                 self._send, self._receive = self._seals  # from here on, frames are tagged
             self._check_proof(proof)
             if not calling:
-                self._say_proof()
+                self._send_proof()
                 self._send, self._receive = self._seals
                 self.state = SessionState.AWAIT_PING
                 return False
@@ -342,17 +342,17 @@ class WireSession:
                 self._read(body)
                 raise WireError("protocol", "the handshake did not end in a ping")
         if self.farewell is not None:
-            self._reader.max_bytes = FIRST_WORDS_MAX_BYTES
+            self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         else:
             self._reader.max_bytes = self._max_frame_bytes if self.is_client else FRAME_MAX
         self.state = SessionState.OPEN
         return True
 
-    def _say_hello(self) -> None:
+    def _send_hello(self) -> None:
         self.output.append(frame(self._hello))
         self.state = SessionState.AWAIT_HELLO
 
-    def _say_proof(self) -> None:
+    def _send_proof(self) -> None:
         self.output.append(frame(encode(Proof(self._proofs[0]))))
 
     def _read_hello(self, body: bytearray) -> Hello:

@@ -353,7 +353,7 @@ class Traffic:
 
     `heard` is called with each message that a session yields, unless the connection has its own `hear` callback.
     `moved` is called after a client or an unauthenticated peer has sent data. When a connection has failed, `ended` is
-    called with an error code, the error text, and whether the peer sent this error.
+    called with an error code, the error message, and whether the peer sent this error.
     """
 
     def __init__(

@@ -68,7 +68,7 @@ class MemberInterface(Protocol):
     def peer_refused(self, address: str) -> None:
         """Called when a peer has closed its connection and no process listens at its address any more."""
 
-    def hear_from_non_member(self, message: MembersAre) -> None:
+    def on_non_member(self, message: MembersAre) -> None:
         """Called when an authenticated node that is not a known member has sent its list of members. The list matters
         because all the members that this node knows may have been replaced."""
 
@@ -99,7 +99,7 @@ class TcpTransport(Transport):
         self._key = security.stretch(identity.cluster_id)
         self._tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._peers: dict[str, Pair] = {}
-        self._traffic = Traffic(poller, clock, heard=self._hear, moved=self._moved, ended=self._ended)
+        self._traffic = Traffic(poller, clock, heard=self._on_event, moved=self._moved, ended=self._ended)
         self._connections = self._traffic.connections
         self._announced: dict[str, SocketConnection] = {}  # the connections that the engine knows of, by address
         self._log_throttle = LogThrottle(identity.address)
@@ -190,16 +190,16 @@ class TcpTransport(Transport):
                 connection.heard_at = min(now, connection.heard_at + paused)
                 connection.deadline += paused
         if now >= self._wake and not self._destroyed:
-            self._look_at_all(now)
+            self._check_connections(now)
         self.due = self._wake
         if self._dialing.probes:
             self.due = min(self.due, now + PROBE_INTERVAL)
 
-    def _look_at_all(self, now: float) -> None:
+    def _check_connections(self, now: float) -> None:
         self._wake = now + PING_INTERVAL
         self._listener.tick(now)
         for connection in list(self._connections.values()):
-            self._attend(connection, now)
+            self._check_timeouts(connection, now)
         for peer in list(self._peers.values()):
             if peer.should_call(now) and not self._dialing.call(peer, now):
                 self._wake = min(self._wake, peer.due)
@@ -234,14 +234,14 @@ class TcpTransport(Transport):
 
     # -- connections ------------------------------------------------------------------------------------------------
 
-    def _hear(self, connection: SocketConnection, event: Message | Request | Answer | Opened) -> None:
+    def _on_event(self, connection: SocketConnection, event: Message | Request | Answer | Opened) -> None:
         """Handle a message or event from any connection other than an established peer connection."""
         if event is OPENED:
             self._open(connection)
         elif connection.session.farewell is not None:
             connection.session.farewell = None  # only the first message is read
             if isinstance(event, MembersAre):
-                self._engine.hear_from_non_member(event)
+                self._engine.on_non_member(event)
         else:
             assert connection.client is not None and isinstance(event, Request)
             self.clients.hear(connection.client, event, connection.heard_at)
@@ -275,7 +275,7 @@ class TcpTransport(Transport):
         address = peer.node.id
         if peer.live is not None:
             self._traffic.fail(peer.live, "replaced", "the peer made a new one")
-        self._tell_lost(address)
+        self._report_lost(address)
         self._dialing.probes.pop(address, None)
         if peer.calling is not None and peer.calling is not connection:
             self._traffic.fail(peer.calling, "replaced", "the peer made one first")
@@ -320,7 +320,7 @@ class TcpTransport(Transport):
             self.clients.gone(connection.client)
             connection.client = None
 
-    def _tell_lost(self, address: str) -> None:
+    def _report_lost(self, address: str) -> None:
         connection = self._announced.pop(address, None)
         if connection is not None and connection.node is not None:
             self._onNodeDisconnected(connection.node)
@@ -371,9 +371,9 @@ class TcpTransport(Transport):
         """Close failed connections, and tell the engine about them."""
         for connection in self._traffic.close_failed():
             if connection.node is not None and self._announced.get(connection.node.id) is connection:
-                self._tell_lost(connection.node.id)
+                self._report_lost(connection.node.id)
 
-    def _attend(self, connection: SocketConnection, now: float) -> None:
+    def _check_timeouts(self, connection: SocketConnection, now: float) -> None:
         """Close one connection if it has timed out, or send a ping if one is due."""
         if connection.dead:
             return

@@ -156,12 +156,12 @@ class UnixConnection:
         sock: socket.socket,
         poller: Poller,
         hear: Callable[[bytearray], None],
-        stirred: Callable[[], None] = lambda: None,
+        on_activity: Callable[[], None] = lambda: None,
     ) -> None:
         """`hear` is called with the body of each received frame. If it raises `WireError`, the connection fails.
-        `stirred` is called each time queued data has been sent, and when the connection has failed, so that the owner
-        can react."""
-        self.sock, self._poller, self._hear, self._stirred = sock, poller, hear, stirred
+        `on_activity` is called each time queued data has been sent, and when the connection has failed, so that the
+        owner can react."""
+        self.sock, self._poller, self._on_message, self._on_activity = sock, poller, hear, on_activity
         self._fd = sock.fileno()
         self._reader = FrameReader(FRAME_MAX)
         self._frames: deque[bytes | memoryview] = deque()
@@ -184,7 +184,7 @@ class UnixConnection:
         if mask & (POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR):
             self._read()
         if self.dead or mask & POLL_EVENT_TYPE.WRITE:
-            self._stirred()
+            self._on_activity()
 
     def _read(self) -> None:
         try:
@@ -193,7 +193,7 @@ class UnixConnection:
                 self.dead = True
                 return
             for body in self._reader.cut(data):
-                self._hear(body)
+                self._on_message(body)
                 if self.dead:
                     return
         except BlockingIOError:
@@ -245,7 +245,7 @@ class UnixConnection:
             self._poller.subscribe(self._fd, _ignore, POLL_EVENT_TYPE.ERROR)
             self._poller.unsubscribe(self._fd)
             self._fd = -1
-        self._hear = _ignore
+        self._on_message = _ignore
         return self.sock
 
     def close(self) -> None:

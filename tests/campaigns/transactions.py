@@ -19,7 +19,7 @@ from tests.campaigns.work import Work
 
 TELLERS = 3  # threads that transfer money, in each process
 PAUSE = 0.05  # mean number of seconds between two transactions of a thread
-LOOK_EVERY = 0.2  # seconds between two checks by a reader
+POLL_INTERVAL = 0.2  # seconds between two checks by a reader
 TIMEOUT = 5.0
 
 # -- in the process of a node ---------------------------------------------------------------------------------------
@@ -83,12 +83,12 @@ def note(work: Work, how: str, state: Mapping[str, Any], times: int = 1) -> None
 
 
 def look_at_snapshots(work: Work) -> None:
-    while not work.stopping.wait(LOOK_EVERY):
+    while not work.stopping.wait(POLL_INTERVAL):
         note(work, "snapshot", work.d.snapshot())
 
 
 def look_in_transactions(work: Work) -> None:
-    while not work.stopping.wait(LOOK_EVERY):
+    while not work.stopping.wait(POLL_INTERVAL):
         result = work.call("look", {}, work.d.transact, dict_of, timeout=TIMEOUT)
         if result.error is None:
             note(work, "transaction", result.value)

@@ -73,7 +73,7 @@ class CoordinationChecks:
         """Called when an entry is applied for the first time on any node."""
         assert machine.node is not None
         state = machine.node.machine
-        for change in chain(*state._told_before, state._told):
+        for change in chain(*state._earlier_events, state._events):
             if change.kind == "expire":
                 self._gone(decode(change.key))
         locks = state.coordination.locks

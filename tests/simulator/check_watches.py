@@ -40,7 +40,7 @@ class WatchChecks:
         revision = state.revision
         if revision == len(self.truth) - 1:
             return
-        ended = [*chain(*state._told_before, state._told)]  # keys that expired or whose lease ended
+        ended = [*chain(*state._earlier_events, state._events)]  # keys that expired or whose lease ended
         if not isinstance(outcome, BatchApplied):
             self.truth.append(
                 [self._removed(place(each.key), "expire") for each in ended if each.revision == len(self.truth)]

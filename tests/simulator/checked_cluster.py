@@ -8,7 +8,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from replidict.options import Options
-from replidict.storage.directory import Beginning
+from replidict.storage.directory import InitialState
 from replidict.testing.simulator.machine import Disk, Machine, World
 from tests.simulator.disk import CheckedDisk
 from tests.simulator.invariants import Checker
@@ -29,7 +29,7 @@ class Cluster(World):
         return self.checker
 
     @override
-    def new_disk(self, machine: Machine, beginning: Beginning) -> Disk:
+    def new_disk(self, machine: Machine, beginning: InitialState) -> Disk:
         disk = CheckedDisk(machine.address, beginning, partial(self.checker.committed, machine))
         self.checker.members.new_disk(disk)
         return disk

@@ -57,9 +57,9 @@ class Coordinator:
         """Release everything."""
         self._stopped = True
         if self._machine.node is not None:
-            self._let_go(self._machine.node)
+            self._release_resources(self._machine.node)
 
-    def _let_go(self, node: LocalNode) -> None:
+    def _release_resources(self, node: LocalNode) -> None:
         if self._request is not None:
             node.locks.withdraw(self._request)
             self._request = None

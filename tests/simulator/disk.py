@@ -19,7 +19,7 @@ import msgspec
 from typing_extensions import override
 
 from replidict.storage import schema
-from replidict.storage.directory import Beginning
+from replidict.storage.directory import InitialState
 from replidict.storage.log import ENTRY_BITS, log_rows
 from replidict.testing.simulator.machine import Crash, Disk, Machine
 
@@ -110,7 +110,7 @@ _ODD_VALUES = [
 class CheckedDisk(Disk):
     """A node's disk, with faults and a shadow."""
 
-    def __init__(self, address: str, beginning: Beginning, on_commit: Callable[[list[Write]], None]) -> None:
+    def __init__(self, address: str, beginning: InitialState, on_commit: Callable[[list[Write]], None]) -> None:
         super().__init__(address, beginning)
         self.shadow = Shadow()
         self.full = False

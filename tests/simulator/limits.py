@@ -25,7 +25,7 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (log, "LOG_RETAIN_BYTES", (2_000, 64 << 20)),
     (log, "MEMORY_BYTES", (500, 5_000, 32 << 20)),
     (scrubber, "PIECE_BYTES", (1, 300, 64 << 10)),
-    (scrubber, "REST", (0.2, 1.0, 5.0)),
+    (scrubber, "PASS_INTERVAL", (0.2, 1.0, 5.0)),
     (replication, "MESSAGE_BYTES", (200, 1_000, 1 << 20)),
     (replication, "WINDOW_BYTES", (200, 2_000, 8 << 20)),
     (install_snapshot, "PIECE_BYTES", (5_000, 20_000, 256 << 10)),

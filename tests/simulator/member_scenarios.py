@@ -22,12 +22,12 @@ from tests.simulator.checked_cluster import Cluster
 from tests.simulator.operators import Operator
 from tests.simulator.scenarios import a_leader, leader, put, until
 
-Said = list[tuple[Verdict, str]]
+Reply = list[tuple[Verdict, str]]
 
 
-def change(machine: Machine, wanted: AddMember | RemoveMember) -> Said:
+def change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
     """Request a change from a node. The answer is appended to the returned list."""
-    said: Said = []
+    said: Reply = []
     assert machine.node is not None
     engine = machine.node.engine
     machine.node.call(lambda: engine.reconfiguration.ask(wanted, lambda *answer: said.append(answer)))

@@ -20,7 +20,7 @@ from functools import partial
 from replidict.protocol.peer_messages import AddMember, Change, RemoveMember, Verdict
 from replidict.raft.state import MemberSet
 from replidict.storage import schema
-from replidict.storage.directory import Beginning
+from replidict.storage.directory import InitialState
 from replidict.testing.simulator.machine import CLUSTER_ID, Machine
 from tests.simulator.checked_cluster import Cluster
 
@@ -33,7 +33,7 @@ HEARD_LATE = 5.0
 PAUSE = 0.1
 """Seconds between two requests."""
 
-Said = Verdict | None
+Reply = Verdict | None
 Task = Generator[float, None, None]
 """A generator that yields how many seconds to wait before it continues."""
 
@@ -205,13 +205,13 @@ class Operator:
 
     def _join(self, address: str, voter: bool, interrupted: bool) -> Task:
         node_id = self._cluster.new_identity()
-        beginning = yield from self._let_in(address, voter, node_id)
+        beginning = yield from self._admit(address, voter, node_id)
         if interrupted:
             yield self._rng.expovariate(0.5)
             if self._rng.random() < 0.5:
                 yield from self._until_gone(address)
                 return
-            beginning = yield from self._let_in(address, voter, node_id)
+            beginning = yield from self._admit(address, voter, node_id)
         if beginning is None:
             return
         machine = self._cluster.machines.get(address)
@@ -238,7 +238,7 @@ class Operator:
                 if said == "never":
                     return
 
-    def _let_in(self, address: str, voter: bool, node_id: str) -> Generator[float, None, Beginning | None]:
+    def _admit(self, address: str, voter: bool, node_id: str) -> Generator[float, None, InitialState | None]:
         """Admit a node, as `replidict.node.admin.admit` does. Returns None if that is impossible."""
         change = AddMember(address, voter, node_id)
         while True:
@@ -246,7 +246,7 @@ class Operator:
             if said == "never":
                 return None
             if said == "done" and (members := self._as_members_say(address, node_id)) is not None:
-                return Beginning(CLUSTER_ID, node_id, members)
+                return InitialState(CLUSTER_ID, node_id, members)
             yield PAUSE
 
     def _as_members_say(self, address: str, node_id: str) -> schema.Members | None:
@@ -267,7 +267,7 @@ class Operator:
         able = [machine for machine in able if self._members.is_member(machine)]
         return self._rng.choice(able) if able else None
 
-    def _change(self, change: Change, seconds: float) -> Generator[float, None, Said]:
+    def _change(self, change: Change, seconds: float) -> Generator[float, None, Reply]:
         """Request a change, as `replidict.node.admin.change` does. Returns the last answer."""
         loop, lost, verdict = self._cluster.loop, False, None
         self._note("wants", change)

@@ -21,7 +21,7 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import Message
 from replidict.security import split_address
 from replidict.storage import schema
-from replidict.storage.directory import Beginning, write_founding_facts
+from replidict.storage.directory import InitialState, write_founding_facts
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.testing.simulator.network import Event, Network, SimulatedHello, SimulatedTransport
@@ -60,7 +60,7 @@ def lay_out(connection: sqlite3.Connection) -> None:
 class Disk:
     """The disk of one node."""
 
-    def __init__(self, address: str, beginning: Beginning) -> None:
+    def __init__(self, address: str, beginning: InitialState) -> None:
         self.uri = f"file:simulated-{os.getpid()}-{next(_numbers)}?mode=memory&cache=shared"
         self.node_id = beginning.node_id
         self.latency: Callable[[], None] = lambda: None
@@ -162,7 +162,7 @@ class SimulatedNode(RaftNode):
     def await_copy(self, seconds: float | None = None) -> None:
         """Raise an error instead of waiting, because only coroutines can wait in a simulation."""
         if not self.copied:
-            raise self.not_shown(0.0)
+            raise self.copy_timeout(0.0)
         super().await_copy(seconds)
 
 
@@ -217,7 +217,7 @@ class Observer:
 class Machine:
     """A simulated machine. `node` is None while its process is not running."""
 
-    def __init__(self, cluster: World, address: str, beginning: Beginning) -> None:
+    def __init__(self, cluster: World, address: str, beginning: InitialState) -> None:
         self.cluster = cluster
         self.address = address
         self.name = split_address(address)[0]
@@ -259,12 +259,12 @@ class Machine:
         # one entry per change of the clock's speed: (true time, clock reading, new speed)
         self._clock = [(0.0, self.rng.uniform(10.0, 10_000.0), 1.0)]
 
-    def _new_disk(self, beginning: Beginning) -> Disk:
+    def _new_disk(self, beginning: InitialState) -> Disk:
         disk = self.cluster.new_disk(self, beginning)
         disk.latency = self._fsync
         return disk
 
-    def replace_disk(self, beginning: Beginning) -> None:
+    def replace_disk(self, beginning: InitialState) -> None:
         """Replace the disk with a new one while the process is not running. The old data is lost."""
         assert self.node is None
         self.cluster.trace.note(self.address, "new disk", beginning.node_id)
@@ -581,15 +581,15 @@ class World:
         self._disks += 1
         return f"disk-{self._disks}"
 
-    def founding(self, addresses: list[str]) -> Beginning:
+    def founding(self, addresses: list[str]) -> InitialState:
         """Return the initial content of a founder's disk."""
-        return Beginning(CLUSTER_ID, self.new_identity(), schema.Members(0, sorted(addresses), []))
+        return InitialState(CLUSTER_ID, self.new_identity(), schema.Members(0, sorted(addresses), []))
 
-    def new_disk(self, machine: Machine, beginning: Beginning) -> Disk:
+    def new_disk(self, machine: Machine, beginning: InitialState) -> Disk:
         """Return a new disk for a machine."""
         return Disk(machine.address, beginning)
 
-    def add(self, address: str, beginning: Beginning) -> Machine:
+    def add(self, address: str, beginning: InitialState) -> Machine:
         """Add a machine, without starting its node."""
         machine = self.machines[address] = Machine(self, address, beginning)
         self.network.ends[address] = machine

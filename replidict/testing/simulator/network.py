@@ -493,7 +493,7 @@ class SimulatedTransport(Transport):
         self._parting.discard(connection)
         self._network.cut(connection)
         if kind == "message" and isinstance(message := decode(data), MembersAre):
-            self._engine.hear_from_non_member(message)
+            self._engine.on_non_member(message)
 
     def _open(self, connection: SimulatedConnection, node: Node) -> None:
         connection.opened = True

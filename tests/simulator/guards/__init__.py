@@ -11,7 +11,7 @@ E2   Acknowledgements have no term: `AppendReply.term`.
 E3   Nothing is synced to disk: `Outbox.commit_and_send`, and rule 1 of `storage.store`.
 E4   A crash between writing a dump and truncating the journal loses data: both are in one file and one transaction.
 E5   A snapshot is acknowledged even if it can't be loaded: `InstallSnapshot._install`.
-E6   An older snapshot sets a follower back: `InstallSnapshot._is_no_news`.
+E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
 E7   A command that raises is applied twice, or stops every node: rule 2 of `machine.state_machine`.
 E8   Several members can change at once, and changes are forgotten after a restart: `raft.reconfiguration`.
 E9   A deposed leader considers itself the leader for 30 s: rule 6 of `Elections`.

@@ -81,11 +81,11 @@ def hold_rows_against_memory() -> Replacements:
 def compare_at_the_same_index() -> Replacements:
     """A follower answers with its current digest, which the leader then compares with one of another index."""
 
-    def hear_leader(self: DigestComparison, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
+    def on_leader_digests(self: DigestComparison, leader: str, asked: DigestAt | None, agreed: DigestAt | None) -> None:
         original(self, leader, None, agreed)
         if asked is not None:
             self.answer = DigestAt(asked.index, self._digest())
             self._record(asked.index, self._state.address, self.answer.digest)
 
-    original = DigestComparison.hear_leader
-    yield DigestComparison, "hear_leader", hear_leader
+    original = DigestComparison.on_leader_digests
+    yield DigestComparison, "on_leader_digests", on_leader_digests

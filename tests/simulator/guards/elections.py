@@ -240,14 +240,14 @@ def forget_the_clock_of_a_last_life() -> Replacements:
         original(self)
         self.stamp = stamp
 
-    def heard_leader(self: read_index.ReadIndex, message: AppendEntries) -> None:
+    def on_leader_message(self: read_index.ReadIndex, message: AppendEntries) -> None:
         since = message.echo - message.age * (1 + CLOCK_DRIFT)
         if message.echo > 0 and since > self._latest[1]:
             self._latest = (message.commit_index, since)
 
     original = progress.Peer.reconnected
     yield progress.Peer, "reconnected", reconnected
-    yield read_index.ReadIndex, "heard_leader", heard_leader
+    yield read_index.ReadIndex, "on_leader_message", on_leader_message
 
 
 @guard("bounded staleness", 25)

@@ -291,7 +291,7 @@ def refuse_old_snapshots() -> Replacements:
     def is_no_news(self: install_snapshot.InstallSnapshot, index: int, term: int) -> bool:
         return False
 
-    yield install_snapshot.InstallSnapshot, "_is_no_news", is_no_news
+    yield install_snapshot.InstallSnapshot, "_already_in_log", is_no_news
 
 
 @guard("fig. 13, rule 6", scenario=scenarios.a_snapshot_of_what_is_known)
@@ -301,4 +301,4 @@ def keep_the_log_after_a_snapshot() -> Replacements:
     def is_no_news(self: install_snapshot.InstallSnapshot, index: int, term: int) -> bool:
         return index <= self._state.last_applied
 
-    yield install_snapshot.InstallSnapshot, "_is_no_news", is_no_news
+    yield install_snapshot.InstallSnapshot, "_already_in_log", is_no_news

@@ -189,7 +189,7 @@ def tell_who_the_members_are() -> Replacements:
     def hear(self: engine.Engine, message: Any) -> None:
         pass
 
-    yield engine.Engine, "hear_of_members", hear
+    yield engine.Engine, "on_members_reported", hear
 
 
 @guard("thesis 4.1", scenario=member_scenarios.all_it_knew_are_gone)

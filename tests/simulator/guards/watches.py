@@ -32,8 +32,8 @@ def tell_what_was_told_no_more() -> Replacements:
     def look(self: Cursor, past: int, number: int, place: int) -> Found | None:
         return original(self, past - 1, number, max(place - 1, 0))
 
-    original = Cursor._look
-    yield Cursor, "_look", look
+    original = Cursor._find_next
+    yield Cursor, "_find_next", look
 
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
@@ -44,19 +44,19 @@ def tell_commands_whole() -> Replacements:
         found = original(self, past, number, place)
         return None if found is None else found._replace(changes=found.changes[:1], stop=found.start + 1)
 
-    original = Cursor._look
-    yield Cursor, "_look", look
+    original = Cursor._find_next
+    yield Cursor, "_find_next", look
 
 
 @guard("promise 10", scenario=watch_scenarios.watchers_are_told_all)
 def tell_in_the_order_of_the_log() -> Replacements:
     """A watcher gets commands that were applied together in the wrong order."""
 
-    def take_told(self: StateMachine) -> list[list[KeyChange]]:
+    def take_events(self: StateMachine) -> list[list[KeyChange]]:
         return [sorted(chain(*original(self)), key=lambda change: -change.revision)]
 
-    original = StateMachine.take_told
-    yield StateMachine, "take_told", take_told
+    original = StateMachine.take_events
+    yield StateMachine, "take_events", take_events
 
 
 @guard("promise 10", 12)
@@ -75,10 +75,10 @@ def begin_with_what_is_replayed() -> Replacements:
 def begin_anew_after_a_snapshot() -> Replacements:
     """A watcher misses the changes that a snapshot skips, and gets no `HistoryLost`."""
 
-    def begin_anew(self: History) -> None:
+    def restart_pass(self: History) -> None:
         self.newest = self.announced = self._machine.revision
 
-    yield History, "reset", begin_anew
+    yield History, "reset", restart_pass
 
 
 @guard("promise 10", 12)
@@ -110,7 +110,7 @@ def the_value_before() -> Replacements:
 
     def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes) -> int:
         revision = original(self, key, encoded, value)
-        self._told[-1] = msgspec.structs.replace(self._told[-1], previous=None)
+        self._events[-1] = msgspec.structs.replace(self._events[-1], previous=None)
         return revision
 
     original = StateMachine._store
