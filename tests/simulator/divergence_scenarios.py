@@ -171,10 +171,10 @@ def nobody_differs_under_load(cluster: Cluster) -> None:
     cluster.network.delay = (0.001, 0.03)
     _some_content(cluster)
     machines = list(cluster.machines.values())
-    for number in range(100, 600):
-        put(machines[number % len(machines)], number, key=f"key {number % 7}")
-        cluster.loop.run_until(cluster.loop.now + 0.01)
     first = a_leader(cluster)
+    for number in range(100, 900):
+        put(first, number, key=f"key {number % 7}")  # a follower that forwards writes would learn of commits at once
+        cluster.loop.run_until(cluster.loop.now + 0.01)
     assert first.node is not None
     compared = [peer.digest for peer in first.node.engine.peers.values()]
     if stopped := [machine.address for machine in machines if machine.node is None]:
