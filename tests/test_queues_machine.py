@@ -250,7 +250,7 @@ def test_entries_that_were_imported_are_taken_over() -> None:
         log = Log()
         for number in (7, 12):
             log.perform(put(key_of("p/", number), number))
-        for other in ("p/other", "p/1766592000000000"):
+        for other in ("p/other", "p/1766592000000000", key_of("p/", 0)):
             log.perform(put(other, 0))
         if kind == "stream":
             assert log.perform(cmd.AdoptEntries("p/", False)) is True

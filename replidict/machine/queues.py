@@ -50,13 +50,13 @@ def key_of(prefix: str, number: int) -> str:
 def number_in(prefix: str, key: object) -> int | None:
     """Return the number of the entry with this key, or None if this is not the key of an entry under the prefix.
 
-    Entry numbers never reach 16 significant digits. A number that large must come from the program, and may be a
-    timestamp in microseconds.
+    Entry numbers start at 1, and never reach 16 significant digits. A number that large must come from the program, and
+    may be a timestamp in microseconds.
     """
     if type(key) is not str or len(key) != len(prefix) + DIGITS or not key.startswith(prefix):
         return None
     digits = key[len(prefix) :]
-    return int(digits) if digits[0] == "0" and digits.isascii() and digits.isdecimal() else None
+    return (int(digits) or None) if digits[0] == "0" and digits.isascii() and digits.isdecimal() else None
 
 
 def is_numbered(key: object) -> bool:

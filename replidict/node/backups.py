@@ -23,7 +23,7 @@ from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.logging_thread import Logger
 from replidict.node.raft_node import RaftNode
 from replidict.storage import schema, snapshot
-from replidict.storage.directory import FAILURES, is_damage, new_file, remove, sync, sync_name, used_bytes
+from replidict.storage.directory import FAILURES, is_damage, missing_file, new_file, remove, sync, sync_name, used_bytes
 from replidict.storage.snapshot import LookUp, Snapshot
 from replidict.threads import OWN_THREADS, Latch, OwnThread, clock
 
@@ -110,6 +110,8 @@ class Backups:
         """
         node = self._node
         node.call_and_wait(node.store.flush)
+        if missing := missing_file(self._directory):
+            raise not_made(target, missing)
         identity = node.store.identity
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         origin = schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
@@ -187,7 +189,7 @@ class Backups:
             time.sleep(READERS_PAUSE)
 
 
-def not_made(target: Path, error: BaseException) -> ReplidictError:
+def not_made(target: Path, error: BaseException | str) -> ReplidictError:
     """Return the error for a backup that could not be made."""
     return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
 

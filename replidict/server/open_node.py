@@ -234,7 +234,7 @@ class OpenNode:
                     self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
             self._log_writer = LogWriter()
             cleanup.pop_all()
-        self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self.directory.lock.check)
+        self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self.directory.check)
         _open_hosts.add(self)
         if not workers_will_be_forked():
             self._start()

@@ -126,16 +126,10 @@ class DirectoryLock:
                 f"processes use one directory. This one has stopped. {LOCK_ADVICE}. Start one of the two again, alone"
             ) from error
         except OSError as error:
-            if not self._logged:  # log this only once, because `check` is called every second
+            # Log this only once, because `check` is called every second. `Directory.check` reports a missing directory.
+            if not self._logged and not isinstance(error, FileNotFoundError):
                 self._logged = True
-                if isinstance(error, FileNotFoundError):
-                    logger.error(
-                        "%s was removed or renamed while this node ran. If it was removed, all that the node holds is "
-                        "lost when it ends: copy what you need out of it first",
-                        self._file.parent,
-                    )
-                else:
-                    logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
+                logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
             return
         self._logged = self._taken_over = False
         self._held.pop(1).close()
@@ -427,6 +421,7 @@ class Directory:
         """The path of the file that stores the node's id while the node is joining a cluster."""
         self.superseded = self.path / SUPERSEDED
         """The path of the file `SUPERSEDED`."""
+        self._missing: str | None = None
         try:
             if self.path.exists() and not self.path.is_dir():
                 raise StorageError(f"{self.path} is not a directory: give the path of a directory for this node alone")
@@ -443,6 +438,13 @@ class Directory:
     def close(self) -> None:
         """Release the lock."""
         self.lock.release()
+
+    def check(self) -> None:
+        """Check the lock (see `DirectoryLock.check`), and log an error once if the database has disappeared."""
+        before, self._missing = self._missing, missing_file(self.path)
+        if self._missing is not None and before is None:
+            logger.error("%s", self._missing)
+        self.lock.check()
 
     def new_identity(self) -> str:
         """Return the id for a node that is about to join.
@@ -507,6 +509,22 @@ class Directory:
             raise StorageError(f"{file}: could not be created: {error}") from error
         finally:
             remove(born)
+
+
+def missing_file(directory: Path) -> str | None:
+    """If the database of a running node is no longer in its directory, return a message that says what to do."""
+    file = directory / FILE_NAME
+    try:
+        file.stat()
+    except FileNotFoundError:
+        return (
+            f"{file if directory.exists() else directory} was removed or renamed while this node ran. If it was "
+            "removed, all that the node holds is lost when it ends, and a backup can't be made: first copy the data "
+            "out with `replidict export`, or by reading the dict"
+        )
+    except OSError:
+        pass  # the file may well be there
+    return None
 
 
 class InUseError(StorageError):
