@@ -207,7 +207,7 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
 ) -> None:
     """A step only records that many rows are removed. Until the last is deleted, a snapshot and a restart find the
     state without them, also after a second mass deletion, or when the disk fills up."""
-    monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 299)
+    monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
     with rig(tmp_path / "node") as one:
         raised(one, 3).perform(cmd.Update([(encode_key(f"{'abcd'[n % 4]}/{n}"), b"\x01") for n in range(1200)]))
         one.store.flush()
@@ -229,13 +229,16 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
             check(before)
             one.store.delete_leftover(until=lambda: True)
             check(after)
-        one.store.table.fits = lambda pages: then == "room"
+        one.store.table.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
         if then == "full while deleting":
             one.store.delete_leftover(until=lambda: True)
             check(600)
         one.perform(cmd.DeletePrefix("c/"))
         one.store.write_changes()
         check(1000 if then == "room" else 300)
+        if then == "room":
+            one.store.delete_leftover(until=lambda: False)
+            check(700)
         one.store.flush()
         check(300)
         assert not state_table.unfinished(one.connection)

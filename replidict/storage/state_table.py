@@ -46,7 +46,7 @@ ROW_PAGES = 3
 """A piece has `PIECE_ROWS` edits, each of which changes up to about `ROW_PAGES` pages."""
 
 DELETE_AT_ONCE = 5_000
-"""A step that removes more rows than this leaves them over (rule 3)."""
+"""One transaction deletes at most this many rows. If a step removes more, it leaves them over (rule 3)."""
 
 FINISHED = "DELETE FROM fact WHERE name = 'unfinished'"
 
@@ -285,7 +285,7 @@ class StateTable:
             self._format.upgrade_to(2)
         names = [name for name, data in changes.kept.items() if data is None]
         edits, self._large.released = Edits(removed, [], names, self._large.released), []
-        rows = len(edits) + len(puts)
+        rows = len(edits) + len(puts) - max(0, len(removed) - DELETE_AT_ONCE)
         may_record = rows > PIECE_ROWS and self._format.level >= 3
         if may_record and not self.fits(rows * ROW_PAGES):
             edits.removed, self.leftover = self._with_leftover(removed), []

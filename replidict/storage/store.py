@@ -26,7 +26,7 @@ from replidict.errors import StorageError
 from replidict.logging_thread import Logger
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import directory, log, schema
+from replidict.storage import directory, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
@@ -241,7 +241,8 @@ class Store:
     def flush(self) -> None:
         """Bring the state table up to date, and delete its leftover rows. Raises `StorageError`."""
         self.write_changes()
-        self.delete_leftover(until=lambda: False)
+        while self.table.leftover:
+            self.delete_leftover(until=lambda: False)
 
     def write_changes(self) -> None:
         """Write all buffered changes to the state table. Raises `StorageError`."""
@@ -268,23 +269,23 @@ class Store:
             self.table.unfinished = Edits()
 
     def delete_leftover(self, until: Callable[[], bool]) -> None:
-        """Delete leftover rows of the state table, but stop early when `until` returns True. If the disk is nearly
-        full, delete them all, in pieces. Raises `StorageError`."""
+        """Delete up to `DELETE_AT_ONCE` leftover rows of the state table, but stop early when `until` returns True. If
+        the disk is nearly full, delete them all, in pieces. Raises `StorageError`."""
         rows = self.table.leftover
-        if not rows:
-            return
+        count = min(len(rows), state_table.DELETE_AT_ONCE)
         with self.errors("write"):
-            if not self.table.fits(len(rows) * ROW_PAGES):
+            if not self.table.fits(count * ROW_PAGES):
                 self.table.unfinished, self.table.leftover = Edits(rows), []
                 self.finish_edits()
                 return
             with self._transaction():
-                while rows:
+                for _ in range(0, count, RANGE_ROWS):
                     Edits(rows[-RANGE_ROWS:]).write(self._db)
                     del rows[-RANGE_ROWS:]
-                    if rows and until():
-                        return
-                self._db.execute(FINISHED)
+                    if until():
+                        break
+                if not rows:
+                    self._db.execute(FINISHED)
 
     def skip_revisions(self, machine: StateMachine) -> bool:
         """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
