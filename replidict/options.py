@@ -84,7 +84,7 @@ class Options:
 
     history_bytes: int = 64 * MiB
     """How much memory a node may use for the changes that it keeps for watches, in bytes. The memory that the dict
-    itself needs is not included. After a mass deletion, both limits may be exceeded for a few more writes."""
+    itself needs is not included. One large command may exceed both limits until a few more writes are made."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

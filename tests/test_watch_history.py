@@ -258,6 +258,17 @@ def test_a_mass_deletion_leaves_the_dropping_to_later_writes() -> None:
     assert sum(len(piece.changes) for piece in world.history._pieces.values()) <= count
 
 
+def test_large_values_replace_many_small_changes() -> None:
+    """However many small changes have to be dropped for them, the history exceeds its bytes by one change at most."""
+    count, size = 10 * DROP_AT_ONCE, 1 << 20
+    world = World(count, 4 * size, count)
+    for first in range(0, count, 100):
+        world.batch([put(f"a/{number}", 1) for number in range(first, first + 100)])
+    for _ in range(6):
+        world.batch([put("large", bytes(size))])
+        assert sum(piece.bytes for piece in world.history._pieces.values()) < 5.1 * size
+
+
 def test_many_watches_of_single_keys_cost_what_one_costs() -> None:
     """A write looks up only the watchers of its own key, and does not even look at 10,000 others."""
     world = World(1_000, 1 << 20, 1_000)

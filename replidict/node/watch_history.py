@@ -173,7 +173,8 @@ CHANGE_BYTES = 180
 """The memory that Python needs for a piece, and for each change in it, in bytes. Keys and values are not included."""
 
 DROP_AT_ONCE = 2_000
-"""About this many changes are dropped for a `Removal`. For other changes, twice their number may be dropped, too."""
+"""About this many changes are dropped for a `Removal`. For other changes, twice their number may be dropped, too.
+More are dropped if the history already exceeds its limit of bytes without the new changes."""
 
 
 class _Piece(msgspec.Struct, gc=False):
@@ -256,9 +257,9 @@ class History:
             self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
         else:
             least = self._entries - DROP_AT_ONCE - (0 if type(changes) is Removal else 2 * len(changes))
-            while (
-                self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes
-            ) and self._entries > least:
+            while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
+                if self._entries <= least and self._bytes <= self._most_bytes:
+                    break  # rule 2
                 self._drop_first()
             self._pieces[number] = _Piece(changes, size)
             self._entries += len(changes)
