@@ -88,6 +88,7 @@ def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, opti
         pid = host.ask("/count", key="n")["pid"]
         thread = max(map(int, os.listdir(f"/proc/{pid}/task")))
         assert thread != pid
+        host.await_idle()
         os.kill(thread, signal.SIGTERM)  # only one: uWSGI may hang if a second one arrives while it exits
         wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
         await_signals(host, 4)

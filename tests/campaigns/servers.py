@@ -78,7 +78,7 @@ def _serve(
     (config := root / "patched.py").write_text("from gevent import monkey\nmonkey.patch_all()\n")
     named = dict(zip(("HOST", "PORT"), address.rsplit(":", 1), strict=True), ADDRESS=address, CONFIG=str(config))
     host, kills = HostOfWorkers(root, 0, address), 0
-    if name.startswith("uWSGI"):  # its master signals the workers, which may hang if they get two signals
+    if is_uwsgi := name.startswith("uWSGI"):  # its master signals the workers, which may hang if they get two signals
         how = (signal.SIGTERM, False)
     try:
         host.start([named.get(word, word) for word in SERVERS[name]], durability="process")
@@ -90,7 +90,10 @@ def _serve(
                 host.kill_worker(rng)
                 kills += 1
             time.sleep(EVERY)
-            account.violations.extend(host.end(how[0], group=how[1]))
+            if not is_uwsgi:
+                account.violations.extend(host.end(how[0], group=how[1]))
+        if is_uwsgi:  # not under load: see `await_idle`
+            account.violations.extend(host.end())
         with ReplicatedDict[str, Any](host.path, options=QUICK) as d:
             found = {"kills": kills, **load.check(dict(d.items()))}
         if refused := Counter(error for error in account.errors if error not in NO_FAULT):

@@ -27,7 +27,7 @@ from replidict import ReplicatedDict
 from tests.campaigns.account import Account, distribution
 from tests.campaigns.loops import Loops
 from tests.clusters import credentials, wait_until
-from tests.processes import ROOT, own_addresses
+from tests.processes import ROOT, own_addresses, state_of
 from tests.share_support import is_alive, is_free, kill_node, node_processes
 
 PATIENCE = 60.0
@@ -100,6 +100,8 @@ class HostOfWorkers:
         everything that remains."""
         assert self._server is not None
         self._interrupted = how == signal.SIGINT
+        if "uwsgi" in str(self._server.args):
+            self.await_idle()
         (os.killpg if group else os.kill)(self._server.pid, how)
         status = self._wait()
         left = [] if status in (0, -how) else [f"host {self.number} ended with status {status}"]
@@ -109,6 +111,12 @@ class HostOfWorkers:
         except AssertionError:
             left.append(f"{self.path}: a node process, a lock or a socket is left; {node_processes(self.path)}")
         return left
+
+    def await_idle(self) -> None:
+        """Wait until no worker is still busy with a request that it has answered. uWSGI calls `exit` in its signal
+        handler, which deadlocks if the signal has interrupted `free`."""
+        workers = [Path(f"/proc/{pid}") for pid in self.pids]
+        wait_until(lambda: set(map(state_of, workers)) <= set("SZ"), "the workers are idle", PATIENCE)
 
     def close(self) -> None:
         """Stop the server if it is still running."""
