@@ -181,7 +181,7 @@ OPERATIONS = st.one_of(
 @settings(max_examples=500, deadline=None, derandomize=True)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
 def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:
-    """Most jobs have no row. Still, a restarted node has exactly the same jobs, whoever has stored their keys."""
+    """Most jobs have no row. Still, a restarted node has the same jobs, even if a program stored the keys."""
     machine = Log().machine
     perform(machine, cmd.OpenLease(1, TTL))
     for batch in batches:

@@ -137,7 +137,7 @@ def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture
 # -- nodes that are not members ---------------------------------------------------------------------------------------
 
 
-REVOKE_TIMEOUT = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
+FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
 
 
 @pytest.mark.parametrize("rank", [0, 2], ids=["less than the others", "greater"])
@@ -145,7 +145,7 @@ def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.
     """When a removed node connects to members, they tell it who the members are. Their engines hear nothing of it, and
     each member logs one line for all its attempts."""
     peers = addresses(3)
-    mesh = [net.host(p, peers, farewell=lambda: REVOKE_TIMEOUT) for p in peers if p != peers[rank]]
+    mesh = [net.host(p, peers, farewell=lambda: FAREWELL) for p in peers if p != peers[rank]]
     for host in mesh:
         host.wire.dropNode(Node(peers[rank]))
     net.run(lambda: all(host.up for host in mesh))
@@ -154,7 +154,7 @@ def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.
     gone.on_connected = lambda node: gone.send(node.id, Propose(1, b"not to be heard"))
     net.run(lambda: all(gone.messages_of(host) for host in mesh))
     net.pass_time(5)
-    assert all(message == REVOKE_TIMEOUT for _, message in gone.heard)
+    assert all(message == FAREWELL for _, message in gone.heard)
     assert all(host.heard == [] and len(host.events) == 1 for host in mesh)
     assert all(len(warnings(caplog, host)) == 1 for host in mesh) and "no member" in caplog.text
     assert warnings(caplog, gone) == []
@@ -167,14 +167,12 @@ def test_a_non_member_may_only_list_the_members(net: Net) -> None:
     """If a caller is not a member, its first message is read only if it lists the members: the called node may have
     been away while all members that it knew were replaced. Nothing else from this caller is read."""
     low, high = addresses(2)
-    called = net.host(low, [], farewell=lambda: REVOKE_TIMEOUT)
+    called = net.host(low, [], farewell=lambda: FAREWELL)
     caller = net.host(high, [low])
-    caller.on_connected = lambda node: [
-        caller.send(low, word) for word in (REVOKE_TIMEOUT, Propose(1, b"no"), REVOKE_TIMEOUT)
-    ]
+    caller.on_connected = lambda node: [caller.send(low, word) for word in (FAREWELL, Propose(1, b"no"), FAREWELL)]
     net.run(lambda: bool(called.members) and bool(caller.heard))
     net.pass_time(0.1)
-    assert called.members == [REVOKE_TIMEOUT]
+    assert called.members == [FAREWELL]
     assert called.heard == [] and called.events == []
 
 
@@ -183,7 +181,7 @@ def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog:
     """A caller may say that this node has taken the place of another one. The node believes this only if the caller is
     an authenticated node of the cluster, which need not be a known member."""
     low, high = addresses(2)
-    host = net.host(low, [], farewell=lambda: REVOKE_TIMEOUT)
+    host = net.host(low, [], farewell=lambda: FAREWELL)
     session = session_for(net, host, "" if who == "a client" else high, "secret")
     lie = frame(encode(Refused("identity", "another was here")))
     if who == "a stranger":
@@ -207,7 +205,7 @@ def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog:
 def test_a_non_member_is_soon_disconnected(net: Net) -> None:
     """A connection to a node that is not a member ends within seconds, whatever that node does, and the engine hears
     nothing of it."""
-    host = net.host(addresses(1)[0], [], "plain", farewell=lambda: REVOKE_TIMEOUT)
+    host = net.host(addresses(1)[0], [], "plain", farewell=lambda: FAREWELL)
     with Stranger(host) as stranger:
         peer = RawPeer(net, stranger, host, "127.0.0.1:40000", "plain")
         net.run(lambda: host.wire._connections)
