@@ -25,7 +25,7 @@ def run_every(d: Dict, name: str, seconds: float, job: str) -> Leadership:
     def work(held: Held) -> None:
         while not held.lost.wait(seconds):
             count = d.get(f"cron/{name}", 0, linearizable=True) + 1
-            print(f"{job} runs, for the {count}. time")
+            print(f"{job} starts run {count}")
             try:
                 d.set(f"cron/{name}", count, fence=held)
             except LockLost:
@@ -38,12 +38,11 @@ def main() -> None:
     with three_nodes() as nodes:
         jobs = [run_every(d, "report", EVERY, f"the report on machine {number}") for number, d in enumerate(nodes)]
         for _ in range(3):
-            while not any(job.is_leader for job in jobs):
+            while not (leaders := [number for number, job in enumerate(jobs) if job.is_leader]):
                 time.sleep(0.01)
-            leader = next(number for number, job in enumerate(jobs) if job.is_leader)
             time.sleep(3 * EVERY)
-            print(f"machine {leader} stops")
-            jobs[leader].stop()
+            jobs[leaders[0]].stop()  # waits until a run that has started is over
+            print(f"machine {leaders[0]} has stopped")
 
 
 if __name__ == "__main__":

@@ -19,14 +19,16 @@ from examples.local import Dict, three_nodes
 def work(d: Dict) -> int:
     """Do jobs until there are none left. Returns how many this worker has done."""
     jobs, done = d.queue("jobs/"), 0
-    while True:
+    d.barrier()
+    while len(jobs):  # includes jobs that are in progress
         try:
             with jobs.get(timeout=1) as job, d.transaction() as t:
                 t[f"square/{job.value}"] = job.value**2
                 job.done(t)
         except Empty:
-            return done
+            continue
         done += 1
+    return done
 
 
 def main() -> None:

@@ -24,7 +24,7 @@ from tests.clusters import wait_until
 ROOT = Path(__file__).parent.parent
 DONE = {
     "chat": "300 lines, heard on three nodes in the same order: True",
-    "cron": "machine [012] stops",
+    "cron": "machine [012] has stopped",
     "fenced_worker": "nothing is moved: the lock 'accounts' is not \\(or no longer\\) held with the token 1: .*",
     "services": "and one is there, for .* s more at least, if nobody renewed it now",
     "job_queue": r"40 jobs, 40 done, by worker: .*",
