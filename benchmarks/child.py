@@ -315,6 +315,14 @@ class Jobs:
         store: Any = self._store
         store.dict.sub(prefix).clear()
 
+    def delete_shuffled(self, *, prefix: str) -> None:
+        """Remove the keys that begin with a prefix in random order, a thousand at a time."""
+        store: Any = self._store
+        keys = list(store.dict.sub(prefix))
+        random.Random(0).shuffle(keys)
+        for start in range(0, len(keys), 1000):
+            store.dict.sub(prefix).delete_many(keys[start : start + 1000])
+
     def file_bytes(self) -> int:
         """Return the size of the node's database."""
         store: Any = self._store

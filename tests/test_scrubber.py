@@ -269,6 +269,51 @@ def test_leftover_rows_are_deleted_in_short_steps(tmp_path: Path) -> None:
         scrub.whole_pass()
 
 
+def test_leftover_rows_are_deleted_oldest_first(tmp_path: Path) -> None:
+    """In the opposite order, SQLite would search its whole freelist for each page that it removes from the file."""
+    keys = 2 * DELETE_AT_ONCE
+    with rig(tmp_path) as node:
+        raised(node, 3).perform(cmd.Update([(encode_key(f"old/{number}"), b"\x01") for number in range(keys)]))
+        node.store.flush()
+        first, last = node.connection.execute("SELECT min(position), max(position) FROM state").fetchone()
+        node.perform(cmd.DeletePrefix("old/"))
+        node.store.write_changes()
+        node.store.delete_leftover(until=lambda: False)
+        left = node.connection.execute("SELECT min(position), max(position) FROM state").fetchone()
+        assert left == (first + DELETE_AT_ONCE, last)
+
+
+def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
+    """Under write load, shrinking takes a hundredth of the node's time. Once it has gone on for seven minutes, it takes
+    a tenth. How long the node has been running makes no difference."""
+    with filled(tmp_path, 100, "x" * 100_000) as node:
+        now = 0.0
+
+        def slow_clock() -> float:
+            nonlocal now
+            now += 0.003  # so a step removes a single page
+            return now
+
+        def share_until(end: float) -> float:
+            nonlocal now
+            start, busy = now, 0.0
+            while now < end:
+                node.put("load", now)
+                now = began = max(now, shrinker.next_deadline())
+                shrinker.step()
+                busy += now - began
+            return busy / (now - start)
+
+        shrinker = Shrinker(node.store, slow_clock)
+        now = 10_000.0
+        shrinker.step()
+        node.perform(cmd.Clear())
+        node.store.tidy(retain_bytes=0)
+        assert 0.005 < share_until(10_410) < 0.02
+        share_until(10_450)
+        assert 0.05 < share_until(10_460) < 0.2
+
+
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
     """While values are overwritten again and again, the file doesn't keep shrinking and growing."""
     with rig(tmp_path) as node:

@@ -238,7 +238,7 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
         check(1000 if then == "room" else 300)
         if then == "room":
             one.store.delete_leftover(until=lambda: False)
-            check(700)
+            check(750)
         one.store.flush()
         check(300)
         assert not state_table.unfinished(one.connection)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import fmean, median
 from time import perf_counter
 
 from benchmarks.results import Note, Row
@@ -9,30 +10,40 @@ from benchmarks.settings import Measured, Settings
 from benchmarks.suite.benchmark import Benchmark
 
 VALUE_BYTES = 1_000
-PATIENCE = 600.0
+PATIENCE = 660.0
+TURN = 0.02
+"""How long each node is written to at a time, in seconds. With longer pauses, a node would count as idle."""
 
 
 def measure(settings: Settings) -> Measured:
-    kept = settings.pick(20_000, 500)
-    content = kept * VALUE_BYTES
-    with settings.cluster(count=1) as steady, settings.cluster(count=1) as shrinking:
-        nodes = steady.at("leader"), shrinking.at("leader")
-        for node in nodes:
-            node.call("load", keys=kept, piece=500, value_bytes=VALUE_BYTES, first=1_000)
-        nodes[1].call("load", keys=9 * kept, piece=500, value_bytes=VALUE_BYTES, first=10_000_000)
-        before = nodes[1].call("file_bytes")
-        nodes[1].call("clear", prefix="key-1")
-        start = perf_counter()
-        while nodes[1].call("file_bytes") >= 2 * content and perf_counter() < start + settings.pick(PATIENCE, 0.5):
-            plain, found = (node.call("writes", threads=1, seconds=0.25) for node in nodes)
-            figures = {
-                "p50 / steady": found["p50 ms"] / plain["p50 ms"],
-                "mean / steady": plain["per s"] / found["per s"],
-            }
-            yield Row("replidict", {"what": "a write while the file shrinks"}, figures)
-        figures = {"MiB before": before / 2**20, "MiB after": nodes[1].call("file_bytes") / 2**20}
-        yield Row("replidict", {"content MiB": content >> 20}, figures | {"s": perf_counter() - start})
+    yield from shrinking_after(settings, "clear")
+    yield from shrinking_after(settings, "delete_shuffled")
     yield Note("steady: a node with the same content and nothing to give back; the two are written to in turn")
+
+
+def shrinking_after(settings: Settings, deletion: str) -> Measured:
+    kept = settings.pick(20_000, 500)
+    with settings.cluster(count=1) as one, settings.cluster(count=1) as other:
+        steady, shrinking = one.at("leader"), other.at("leader")
+        for node in steady, shrinking:
+            node.call("load", keys=kept, piece=500, value_bytes=VALUE_BYTES, first=1_000)
+        shrinking.call("load", keys=9 * kept, piece=500, value_bytes=VALUE_BYTES, first=10_000_000)
+        before = shrinking.call("file_bytes")
+        shrinking.call(deletion, prefix="key-1")
+        start, turns = perf_counter(), []
+        while True:
+            turns.append([node.call("writes", threads=1, seconds=TURN) for node in (steady, shrinking)])
+            after, seconds = shrinking.call("file_bytes"), perf_counter() - start
+            if after < 2 * kept * VALUE_BYTES or seconds > settings.pick(PATIENCE, 0.2):
+                break
+        figures = {
+            "MiB before": before / 2**20,
+            "MiB after": after / 2**20,
+            "s": seconds,
+            "p50 / steady": median(found["p50 ms"] / plain["p50 ms"] for plain, found in turns),
+            "mean / steady": fmean(plain["per s"] for plain, _ in turns) / fmean(found["per s"] for _, found in turns),
+        }
+        yield Row("replidict", {"deleted by": deletion, "content MiB": kept * VALUE_BYTES >> 20}, figures)
 
 
 BENCHMARK = Benchmark("shrink", "Giving space back, one node", measure, repeated=False)

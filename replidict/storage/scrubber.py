@@ -22,6 +22,8 @@ Rules for removing pages:
    and shrinking and regrowing the file each time would slow down writes.
 6. A step blocks writes. So each step is small, and under write load, the steps take only a small share of the thread's
    time.
+7. Removing a page can be slow (see `Store.shorten`). So if the file has been shrinking for several minutes, the steps
+   get a larger share. Most writes still don't wait for a step.
 """
 
 from __future__ import annotations
@@ -281,6 +283,9 @@ BESIDE_WRITES, IDLE = (0.004, 0.01), (0.01, 0.5)
 """Limits for removing pages: `BESIDE_WRITES` under write load, `IDLE` otherwise. Each is a pair: the maximum duration
 of a step in seconds (excluding the final sync), and the maximum fraction of the thread's time spent on steps."""
 
+OVERDUE_AFTER, OVERDUE = 420.0, (0.004, 0.1)
+"""If pages are still being removed after `OVERDUE_AFTER` seconds, `OVERDUE` replaces `BESIDE_WRITES` (rule 7)."""
+
 LEFTOVER = 0.002, 0.25
 """The same limits for deleting leftover rows. That must be faster than the node can add rows."""
 
@@ -294,6 +299,7 @@ class Shrinker:
         self._check_at = self._due
         self._free = deque([0], maxlen=SHRINK_CHECKS)  # how many pages were free at each of the most recent checks
         self._surplus = 0  # how many pages to remove
+        self._overdue_at = self._due + OVERDUE_AFTER
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
         self._longer = False  # whether the file will get shorter at the next checkpoint, because pages were removed
@@ -321,7 +327,10 @@ class Shrinker:
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
             self._check_at = now + SHRINK_EVERY
-        seconds, share = LEFTOVER if store.table.leftover else IDLE if idle else BESIDE_WRITES
+        if self._surplus <= 0:
+            self._overdue_at = now + OVERDUE_AFTER
+        under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
+        seconds, share = LEFTOVER if store.table.leftover else IDLE if idle else under_load
         if store.table.leftover:
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:

@@ -272,18 +272,21 @@ class Store:
         """Delete up to `DELETE_AT_ONCE` leftover rows of the state table, but stop early when `until` returns True. If
         the disk is nearly full, delete them all, in pieces. Raises `StorageError`."""
         rows = self.table.leftover
-        count = min(len(rows), state_table.DELETE_AT_ONCE)
+        # Start with the oldest rows. That frees the last pages of the file last, so `shorten` finds them quickly.
+        part = rows[: state_table.DELETE_AT_ONCE]
         with self.errors("write"):
-            if not self.table.fits(count * ROW_PAGES):
+            if not self.table.fits(len(part) * ROW_PAGES):
                 self.table.unfinished, self.table.leftover = Edits(rows), []
                 self.finish_edits()
                 return
             with self._transaction():
-                for _ in range(0, count, RANGE_ROWS):
-                    Edits(rows[-RANGE_ROWS:]).write(self._db)
-                    del rows[-RANGE_ROWS:]
+                deleted = 0
+                while deleted < len(part):
+                    Edits(part[deleted : deleted + RANGE_ROWS]).write(self._db)
+                    deleted = min(deleted + RANGE_ROWS, len(part))
                     if until():
                         break
+                del rows[:deleted]
                 if not rows:
                     self._db.execute(FINISHED)
 
@@ -368,7 +371,11 @@ class Store:
 
     def shorten(self, pages: int, until: Callable[[], bool]) -> int:
         """Remove up to `pages` free pages from the database, but stop early when `until` returns True. Returns how many
-        were removed. Raises `StorageError`."""
+        were removed. Raises `StorageError`.
+
+        For each page, SQLite searches its freelist, starting with the pages that were freed last. With 200 MiB of free
+        pages, that takes between 0.03 and 0.5 ms, depending on the order in which they were freed.
+        """
         with self.errors("write"), self._transaction():
             for taken in range(pages):
                 if until():
