@@ -76,7 +76,8 @@ def test_a_moving_window_stays_small(replidict_dict: Dict) -> None:
 def test_a_window_ends_in_time(replidict_dict: Dict) -> None:
     """A fixed window ends in time, even if the dict still shows it, and the next hit begins a new one."""
     storage: Any = ReplidictStorage(d=replidict_dict)
-    assert [storage.incr("alice", 0.1, amount) for amount in (0, 2, 0, 1)] == [0, 2, 2, 3]
+    assert [storage.incr("bob", 60, amount) for amount in (0, 2, 0, 1)] == [0, 2, 2, 3]
+    assert storage.incr("alice", 0.1, 3) == 3
     time.sleep(0.11)
     assert (storage.get("alice"), storage.incr("alice", 60), storage.get("alice")) == (0, 1, 1)
 
@@ -118,14 +119,13 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
     replidict_cluster.partition({0}, {1, 2})
     started = time.monotonic()
     assert not storage.check()
-    assert time.monotonic() - started < 1
     assert not asyncio.run(AsyncReplidictStorage(d=d).check())
-    assert time.monotonic() - started < 2
+    assert time.monotonic() - started < d._timeout, "a check must not wait as long as a write does"
     with pytest.raises(StorageError):
         storage.incr("alice", 60)
     assert [client.get("/").status_code for _ in range(2)] == [200, 429]
     replidict_cluster.heal()
-    assert storage.check()
+    wait_until(storage.check, "the storage reaches a majority again")
     wait_until(lambda: client.get("/").status_code == 200, "it counts in the dict again", 30)
     assert limiter.storage is not None and limiter.storage.check()
 

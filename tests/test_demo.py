@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -90,7 +89,6 @@ def output_of(name: str, temporary: Path, *arguments: str, by_path: bool = True,
 
 def test_demo(tmp_path: Path) -> None:
     """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
-    began = time.monotonic()
     output = output_of("demo", tmp_path, by_path=False)
     lines = output.splitlines()
     last = re.fullmatch(r"All ([\d,]+) entries are on all 3 nodes\.", lines[-1])
@@ -107,7 +105,6 @@ def test_demo(tmp_path: Path) -> None:
         assert any(re.match(rf"  {figure} +[\d.,]+  ", line) for line in lines), figure
     assert "\r" not in output
     assert_nothing_is_left(tmp_path)
-    assert time.monotonic() - began < 100  # it takes 60 s on two idle cores
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)

@@ -199,17 +199,20 @@ def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
         wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
 
 
-def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict, port: int) -> None:
+def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """A client that keeps reading gets the whole response, however long that takes."""
-    monkeypatch.setattr(server, "TAKING_SECONDS", 0.6)
+    monkeypatch.setattr(server, "TAKING_SECONDS", 2.0)
     d["k"] = "x" * 4_000_000
-    with Client(port, GET * 2, receive_buffer=65536) as client:
-        left = 8_000_000
-        while left > 0:
-            time.sleep(0.01)
-            part = client.socket.recv(40_000)
-            assert part, "the server has cut it off"
-            left -= len(part)
+    with serving(d) as (port, served):
+        # With a small send buffer, the server notices each time that the client reads.
+        served._bound.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+        with Client(port, GET, receive_buffer=65536) as client:
+            left = 4_000_000
+            while left > 0:
+                time.sleep(0.03)
+                part = client.socket.recv(40_000)
+                assert part, "the server has cut it off"
+                left -= len(part)
 
 
 # -- greedy clients -------------------------------------------------------------------------------------------------
