@@ -27,7 +27,7 @@ import pytest
 import replidict
 from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
-from replidict.aio import async_dict, coordination, watch
+from replidict.aio import async_dict, coordination, queues, watch
 from tests.test_docs import LOOPBACK
 
 CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
@@ -182,6 +182,9 @@ TWINS: list[tuple[type, type]] = [
     (coordination.Leadership, replidict.Leadership),
     (coordination.Lease, replidict.Lease),
     (coordination.Lock, replidict.Lock),
+    (queues.Job, replidict.Job),
+    (queues.Queue, replidict.Queue),
+    (queues.Stream, replidict.Stream),
     (watch.Watch, replidict.Watch),
 ]
 """The classes of `replidict.aio`, each with the class for threads whose docstrings explain its methods."""

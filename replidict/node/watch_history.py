@@ -173,8 +173,8 @@ CHANGE_BYTES = 180
 """The memory that Python needs for a piece, and for each change in it, in bytes. Keys and values are not included."""
 
 DROP_AT_ONCE = 2_000
-"""About this many changes are dropped for a `Removal`. For other changes, twice their number may be dropped, too.
-More are dropped if the history already exceeds its limit of bytes without the new changes."""
+"""Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
+may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
 
 
 class _Piece(msgspec.Struct, gc=False):
