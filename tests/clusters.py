@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import Options, ReplicatedDict
 from replidict.api.internals import let_attach
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
@@ -65,6 +65,10 @@ def wire_of(node: Dict) -> TcpTransport:
     wire = host_of(node).node.engine.transport
     assert isinstance(wire, TcpTransport)
     return wire
+
+
+STEADY = Options(election_timeout=3.0)
+"""Options for tests that expect no election. With these, a pause of a busy machine doesn't cause one."""
 
 
 def open_member(root: Path, addresses: list[str], number: int, **arguments: Any) -> Dict:

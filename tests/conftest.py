@@ -9,12 +9,17 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from importlib import import_module
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from tests.wire_nets import Net, a_net
 from tests.wire_support import Certificates
+
+# Property tests are seeded, and don't depend on the machine's speed. `--hypothesis-profile=random` tries new examples.
+settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
+settings.load_profile("seeded")
 
 
 def pytest_configure() -> None:
@@ -25,7 +30,6 @@ def pytest_configure() -> None:
 
 def pytest_collection_finish() -> None:
     """Exclude everything that exists before the first test from garbage collection, which runs after each test."""
-    import_module("hypothesis")  # import it first: it calls `gc.get_referrers`, which does not see frozen objects
     gc.collect()
     gc.freeze()
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from replidict.command import transfer
@@ -78,7 +78,6 @@ def read(data: bytes, prefix: str = "") -> list[tuple[Any, Any, float | None]]:
 ttls = st.none() | st.floats(0.001, 1e9)
 
 
-@settings(derandomize=True)
 @given(st.dictionaries(keys, st.tuples(values, ttls), max_size=8))
 def test_an_export_gives_back_an_equal_dict(entries: dict[Any, tuple[Any, float | None]]) -> None:
     """Keys and values of all types come back, in the same order and with their ttl."""

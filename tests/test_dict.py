@@ -175,7 +175,7 @@ def test_like_dict(tmp_path: Path) -> None:
     """After any calls, results, exceptions and content are those of `dict`, also after reopening (promises 4, 6, 9)."""
     opened = [ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK)]
 
-    @settings(max_examples=120, deadline=None)
+    @settings(max_examples=120)
     @given(st.lists(_calls, max_size=25))
     def check(calls: list[tuple[Any, ...]]) -> None:
         d = opened[0]

@@ -20,7 +20,7 @@ from tests.storage_support import put
 from tests.test_state_machine import _histories, do, opened, reloaded, replay
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(_histories(), st.lists(st.integers(0, 30), max_size=4), st.randoms())
 def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[int], order: Random) -> None:
     """A state always has the same digest: applied at once or in parts, with other digests in between, loaded, or loaded

@@ -49,7 +49,7 @@ _values = st.recursive(
 )  # fmt: skip
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(_keys, _keys)
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
     """Two keys have the same place exactly if they are equal in a `dict`, and `key_at` returns the original key."""
@@ -59,7 +59,7 @@ def test_places_are_those_of_dict(left: Any, right: Any) -> None:
     assert key_at(place(one), one) == left
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(_values, _values)
 @example({"a": 1, "b": 2}, {"b": 2, "a": 1})
 def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:

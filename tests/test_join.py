@@ -28,6 +28,7 @@ from replidict.protocol.peer_messages import Change, Verdict
 from replidict.storage.directory import Directory
 from replidict.version import LEVEL
 from tests.clusters import (
+    STEADY,
     Dict,
     cluster,
     free_addresses,
@@ -487,7 +488,7 @@ def test_removed_while_it_was_down(tmp_path: Path, stack: ExitStack, which: int)
     """A node that was removed while it was down learns of it when it is started. It stops without causing an
     election."""
     addresses = sorted(free_addresses(3))
-    nodes = [stack.enter_context(open_member(tmp_path, addresses, number)) for number in range(3)]
+    nodes = [stack.enter_context(open_member(tmp_path, addresses, number, options=STEADY)) for number in range(3)]
     nodes[0].set("key", "value", timeout=30)
     down = nodes.pop(which)
     number = addresses.index(address_of(down))

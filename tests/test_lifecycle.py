@@ -46,7 +46,17 @@ from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
 from replidict.storage.store import Store
 from replidict.transport import dialing
-from tests.clusters import Dict, cluster, free_addresses, host_of, leader_of, open_member, wait_for_leader, wait_until
+from tests.clusters import (
+    STEADY,
+    Dict,
+    cluster,
+    free_addresses,
+    host_of,
+    leader_of,
+    open_member,
+    wait_for_leader,
+    wait_until,
+)
 from tests.conftest import open_descriptors
 from tests.test_dict import in_threads
 
@@ -563,7 +573,7 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
     """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
     connections."""
     before = sockets()
-    with cluster(tmp_path) as nodes:
+    with cluster(tmp_path, options=STEADY) as nodes:
         leader = leader_of(nodes)
         term = leader.status().term
         wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")

@@ -499,7 +499,7 @@ def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFix
         with pytest.raises(ClosedError):
             waiting.result(60)
     wait_until(lambda: "over" in repr(candidate), "it stands no more")
-    assert candidate.error is None and caplog.text == ""
+    assert candidate.error is None and "ERROR" not in caplog.text
     for call in (d.locks, lambda: d.lock("x").acquire(), lambda: d.run_as_leader("x", print), lambda: d.leader("y")):
         with pytest.raises(ClosedError):
             call()

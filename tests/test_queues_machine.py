@@ -123,7 +123,7 @@ STEPS = st.one_of(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(steps=st.lists(STEPS, max_size=40))
 def test_a_queue_does_what_its_model_does(steps: list[tuple[Any, ...]]) -> None:
     """Jobs are granted to waiting requests by priority and number. They are given back when their worker's lease ends,
@@ -178,7 +178,7 @@ OPERATIONS = st.one_of(
 )
 
 
-@settings(max_examples=500, deadline=None, derandomize=True)
+@settings(max_examples=500)
 @given(batches=st.lists(st.lists(OPERATIONS, min_size=1, max_size=3), max_size=12))
 def test_a_restart_finds_the_same_jobs(batches: list[list[cmd.Operation]]) -> None:
     """Most jobs have no row. Still, a restarted node has the same jobs, even if a program stored the keys."""

@@ -603,7 +603,7 @@ _ends = st.sampled_from([None, Disk.close, Disk.crash])
 _steps = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3), _ends), max_size=10)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(_histories(), _steps, st.integers(1, 4))
 def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[Any], gather_entries: int) -> None:
     """The state table and the rest of the log give the same state as the whole log, whenever the table is updated and
@@ -627,7 +627,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
         assert disk.machine.applied_index == len(history)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(_histories(), st.lists(st.integers(0, 30), max_size=6))
 def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> None:
     """Changes that are taken in pieces and then merged equal those taken at once, and so do the digests."""

@@ -33,7 +33,7 @@ def d(whole: Dict) -> Dict:
 KEYS = st.sampled_from(["a", "b", "c/d", "", "\U0010ffff"])
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(calls=st.lists(st.tuples(st.sampled_from(sorted(CALLS)), KEYS, st.integers(0, 9)), max_size=12))
 def test_it_behaves_as_a_dict(whole: Dict, calls: list[tuple[str, str, int]]) -> None:
     """Results, errors and order are those of a dict, and keys without the prefix are never changed."""

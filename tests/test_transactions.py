@@ -427,7 +427,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
         yield opened
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(
     st.dictionaries(_keys, _values), st.lists(st.tuples(st.sampled_from(sorted(CALLS)), _keys, _values), max_size=12)
 )

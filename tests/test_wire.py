@@ -48,7 +48,7 @@ SAID: list[Message] = [
     Propose(3, bytes(range(256)) * 300),
     TimeoutNow(4),
 ]
-slow = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+slow = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 
 
 def never(*said: object) -> Any:
