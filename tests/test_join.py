@@ -26,6 +26,7 @@ from replidict.client import Joiner
 from replidict.protocol.client_messages import JoinedAnswer, JoinRequest
 from replidict.protocol.peer_messages import Change, Verdict
 from replidict.storage.directory import Directory
+from replidict.threads import Call
 from replidict.version import LEVEL
 from tests.clusters import (
     STEADY,
@@ -481,6 +482,19 @@ def test_stopped_while_it_changes_the_members(tmp_path: Path, removed: bool) -> 
             asked.close()
         with pytest.raises(OutcomeUnknown, match=f"adding {newcomer}: this node stopped .* may or may not be made"):
             change.result(60)
+
+
+def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If there is no time left for the last retry, the error still says why the earlier requests failed."""
+    addresses = free_addresses(3)
+    with open_member(tmp_path, addresses, 0) as alone:
+        node = host_of(alone).node
+        call = node.call
+        # The node's thread gets to the first request, but not to the second.
+        ways = iter([call, lambda function: Call(function, None)])
+        monkeypatch.setattr(node, "call", lambda function: next(ways, call)(function))
+        with pytest.raises(NotCommitted, match="no leader could be reached"):
+            alone.remove_peer(addresses[1], timeout=2)
 
 
 @pytest.mark.parametrize("which", [0, -1])

@@ -87,9 +87,11 @@ class ClusterAdmin:
         """Retry the request for a change until `made` returns True. `made` is called with the leader's most recent
         verdict, and with a flag that says whether any request so far may have had an effect."""
         deadline, lost, why = clock() + seconds, False, "no leader could be reached"
+        answer = None
         self._check_running()
         while True:
-            verdict, why = self._ask_leader(change, deadline, lost) or ("lost", why)
+            answer = self._ask_leader(change, deadline, lost, answer)
+            verdict, why = answer or ("lost", why)
             lost = lost or verdict in ("lost", "done")
             if made(verdict, lost):
                 return
@@ -109,9 +111,12 @@ class ClusterAdmin:
             )
         raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
 
-    def _ask_leader(self, change: Change, deadline: float, lost: bool) -> tuple[Verdict, str] | None:
+    def _ask_leader(
+        self, change: Change, deadline: float, lost: bool, previous: tuple[Verdict, str] | None
+    ) -> tuple[Verdict, str] | None:
         """Ask the leader once. Returns its verdict and the reason, or None if no answer arrives in time. `lost` says
-        whether an earlier request may have had an effect (rule 2)."""
+        whether an earlier request may have had an effect (rule 2). If no time is left to ask again, the `previous`
+        answer is returned, because it tells the user more than a timeout would."""
         engine, begun = self._node.engine, False
 
         def ask(answer: Callable[[tuple[Verdict, str]], None]) -> None:
@@ -132,9 +137,11 @@ class ClusterAdmin:
                 f"made: check the members on another node ({error})"
             ) from error
         except NotCommitted:  # the node was too busy to ask
-            if not lost:
+            if lost:
+                return None
+            if previous is None:
                 raise
-            return None
+            return previous
 
     def admit(self, address: str, node_id: str, voter: bool, seconds: float) -> MemberSet:
         """Add a node that asks to join. Returns the members, including the new one."""
