@@ -16,7 +16,7 @@ from replidict import Options, ReplicatedDict, StorageError
 from replidict.command.main import main
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.storage import schema, scrubber
+from replidict.storage import directory, schema, scrubber
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Scrubber, Shrinker
 from replidict.storage.state_table import DELETE_AT_ONCE
 from tests.clusters import host_of, no_descriptor_left, wait_until
@@ -312,6 +312,23 @@ def test_slow_shrinking_gets_more_time(tmp_path: Path) -> None:
         assert 0.005 < share_until(10_410) < 0.02
         share_until(10_450)
         assert 0.05 < share_until(10_460) < 0.2
+
+
+def test_a_disk_is_not_reported_full_while_values_fit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """If the disk has no free space, but the node's own files do, the node reports room and logs no warning."""
+    with filled(tmp_path, 20, "x" * 100_000) as node:
+        node.store._file = node.file  # turns on the checks of free space
+        node.perform(cmd.Clear())
+        node.store.tidy(retain_bytes=0)
+        monkeypatch.setattr(directory, "reserve_of", lambda _: (directory.RESERVE - 100_000, directory.RESERVE))
+        now = 0.0
+        shrinker = Shrinker(node.store, lambda: now)
+        node.put("small", 1)
+        now = shrinker.next_deadline()
+        shrinker.step()
+        assert (node.store.room or 0) > 1_000_000 and "full" not in caplog.text
 
 
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:

@@ -460,7 +460,8 @@ class Proposals:
         return (
             f"the disk{' of this node is' if alone else 's of most members are'} full: this write was not applied. The "
             "room that is left is for opening the node, reading and deleting. Delete keys, or make room on the disk, "
-            "then write again"
+            "then write again. Small keys share a page of the file with those that were added just before and after "
+            "them, so delete many of those together"
         )
 
     def _encode(self, batch: _Batch) -> bytes:

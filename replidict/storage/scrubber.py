@@ -321,7 +321,8 @@ class Shrinker:
                     store.tidy()
             pages, free = store.pages()
             self._free.append(free)
-            store.measure()
+            if store.measure() <= 0:
+                store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
             if store.room is not None and (warning := self._forecast.warning(now, store.room)):
                 logger.warning("%s: %s", store.name, warning)
             unused = free if idle else min(self._free)
