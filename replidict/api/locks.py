@@ -16,7 +16,7 @@ from replidict.errors import (
     brief,
     waits_for_itself,
 )
-from replidict.machine.coordination import EXCLUSIVE
+from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
 from replidict.node.calls import Returned, rounded
 from replidict.node.coordination import ASKED, HELD, OVER, WAITING, LockRequest, RequestState, Wanted

@@ -14,7 +14,7 @@ from replidict.api.locks import Held, Wakeup, acquire_steps, make_waits, withdra
 from replidict.api.transaction import Transaction, check_page, committing, conflict, ended, has_writes
 from replidict.errors import TransactionConflict, brief
 from replidict.machine.codec import value_of
-from replidict.machine.coordination import EXCLUSIVE
+from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import check_has_run, check_plain, warn_of_pattern
 from replidict.node.calls import Returned, make_current, rounded
 from replidict.node.coordination import Wanted

@@ -1,142 +1,41 @@
-"""The map of keys to values, and a sorted index of its keys. One thread changes the map while others read it."""
+"""The map of keys to values, which one thread changes while others read it without a lock.
+
+Rules:
+
+1. Other threads, signal handlers and finalizers may read the map at any time. There is no lock: if a signal
+   handler or finalizer interrupted the thread that changes the map, it would wait for the lock forever. Readers use
+   `readable`. A change to a single key is atomic. When a command changes several keys, `readable` is an `Overlay`
+   that shows all the changes at once, until they have been moved to `items`.
+2. `revision` is increased before a log entry changes anything that readers see. `settled` is set to the same number
+   when all changes of the entry are done.
+3. Copying a large map would hold the GIL for so long that a leader could lose its followers. So readers get a
+   `Moment` instead, which keeps the old items of keys that change. A large map is copied only after `TRIES` failed
+   attempts to get a `Moment`.
+"""
 
 from __future__ import annotations
 
 import heapq
 import sys
-import threading
-import time
 import weakref
-from collections import deque
 from collections.abc import Callable, Hashable, ItemsView, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, call, is_, itemgetter
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
-from sortedcontainers import SortedList
 from typing_extensions import override
 
 from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import key_at, place, place_of, places
+from replidict.machine.gil import HAS_GIL, pause, yield_gil
+from replidict.machine.key_index import INDEX_COST, MAX_QUEUED, KeyIndex, prefix_end
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
 
-# -- key index --------------------------------------------------------------------------------------------------------
-#
-# `KeyIndex` keeps the keys sorted, so that they can be read in pages. `Moment` is a point-in-time view of a large
-# map, which stays valid while the map changes.
-#
-# Rules:
-#
-# 1. The index is built when the first page is requested. The thread that changes the map never waits for the index: it
-#    only queues added and removed keys, and the next reader updates the index with them.
-# 2. The index can be built while the map changes. It is registered before the map is copied, and each change is queued
-#    after the map has changed. So the copy and the queue together have every key.
-
-
-Ordered = TypeVar("Ordered", str, bytes)
-Read = TypeVar("Read")
-
-HAS_GIL: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
-"""False on the free-threaded build (Python 3.14t), where threads run in parallel."""
-SORT_AT_ONCE = 512
-"""How many keys are sorted in one call. Other threads can take the GIL between calls."""
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
-MAX_QUEUED = 100_000
-"""The maximum number of changes queued for the next reader. Beyond that, the index is dropped and rebuilt on
-demand."""
-READER_TIMEOUT = 0.05
-"""How long to wait for another reader to finish, in seconds. If it takes longer, this call probably comes from a signal
-handler that has interrupted the reader. In that case, the reader can't finish until this call returns."""
-INDEX_COST = 20
-"""Finding one key through the index takes about as long as checking this many keys in a scan of the whole map."""
-LAST = "\U0010ffff"
-
-
-class KeyIndex:
-    """The keys in order: str keys by code point, then all others by their encoded bytes. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._reading = threading.Lock()
-        self._queue: deque[tuple[Hashable, bytes, bool]] = deque()
-        self._texts: SortedList[str] = SortedList()
-        self._others: SortedList[bytes] = SortedList()
-        self.filled = False
-
-    def note(self, changes: Iterable[tuple[Hashable, bytes, bool]]) -> bool:
-        """Queue added and removed keys, as tuples of (key, encoded key, is present). Returns False if the queue is so
-        long that rebuilding the index would be faster."""
-        self._queue.extend(changes)
-        return len(self._queue) <= MAX_QUEUED
-
-    @property
-    def queued(self) -> int:
-        """How many changes are queued for the next reader."""
-        return len(self._queue)
-
-    def fill(self, held: Mapping[Hashable, Item]) -> None:
-        """Sort the keys in `held`, a copy of the map that was made after this index was registered (rule 2)."""
-        self._texts = _sorted_list(key for key in held if type(key) is str)
-        if len(self._texts) < len(held):
-            self._others = _sorted_list(item.key for key, item in held.items() if type(key) is not str)
-        self.filled = True
-
-    def texts(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int | None,
-        reverse: bool = False,
-        patience: float = READER_TIMEOUT,
-    ) -> list[str] | None:
-        """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
-        With `reverse`, the order is descending, and only keys that sort before `after` are returned.
-
-        Returns None if another reader does not finish within `patience` seconds.
-        """
-        first, behind, inclusive = prefix, _behind(prefix), True
-        if after is not None and reverse:
-            behind = after if behind is None else min(after, behind)
-        elif after is not None and after >= prefix:
-            first, inclusive = after, False
-        return self._read(
-            lambda: list(islice(self._texts.irange(first, behind, (inclusive, False), reverse), limit)), patience
-        )
-
-    def count(self, prefix: str) -> int | None:
-        """Return how many str keys begin with `prefix`, or None if another reader does not finish in time."""
-        behind = _behind(prefix)
-
-        def read() -> int:
-            texts = self._texts
-            return (len(texts) if behind is None else texts.bisect_left(behind)) - texts.bisect_left(prefix)
-
-        return self._read(read)
-
-    def others(self, after: bytes | None, limit: int | None) -> list[bytes] | None:
-        """Return up to `limit` keys that are not str, in their encoded form, starting after the key `after`. Returns
-        None if another reader does not finish in time."""
-        return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
-
-    def _read(self, read: Callable[[], Read], patience: float = READER_TIMEOUT) -> Read | None:
-        if not self._reading.acquire(timeout=patience):
-            return None
-        try:
-            while self._queue:
-                key, encoded, present = self._queue[0]
-                keys: SortedList[Any] = self._texts if type(key) is str else self._others
-                sorted_as = key if type(key) is str else encoded
-                if not present:
-                    keys.discard(sorted_as)
-                elif sorted_as not in keys:
-                    keys.add(sorted_as)
-                self._queue.popleft()
-            return read()
-        finally:
-            self._reading.release()
 
 
 class Moment(Mapping[Hashable, "Item"]):
@@ -272,67 +171,6 @@ class Moments(dict[int, "weakref.ref[Moment]"]):
                 self.pop(number, None)
             else:
                 moment.keep(where, present, stays)
-
-
-def pause() -> None:
-    """Let other threads run."""
-    time.sleep(0.0001)
-
-
-def yield_gil() -> None:
-    """Briefly release the GIL. Otherwise, other threads would wait a full switch interval to acquire it, and each write
-    has to acquire it several times."""
-    if HAS_GIL:
-        pause()
-
-
-def _behind(prefix: str) -> str | None:
-    """Return the first str that sorts after every str with this prefix, or None if there is no such str."""
-    kept = prefix.rstrip(LAST)
-    return kept[:-1] + chr(ord(kept[-1]) + 1) if kept else None
-
-
-def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:
-    """Like `SortedList(keys)`, but in steps instead of one call."""
-    found: Any = SortedList()
-    keys = _in_order(keys)
-    found._lists = [*_in_parts(keys, found._load)]
-    found._maxes = [part[-1] for part in found._lists]
-    found._len = sum(map(len, found._lists))
-    return found  # type: ignore[no-any-return]
-
-
-def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:
-    """Sort like `sorted`, but in steps, so that other threads can take the GIL in between."""
-    keys = iter(keys)
-    # Use tuples, not lists: the garbage collector scans a tuple of str only once, but scans a list repeatedly.
-    return heapq.merge(*iter(lambda: tuple(sorted(islice(keys, SORT_AT_ONCE))), ()))
-
-
-def _in_parts(found: Iterable[Read], size: int) -> Iterator[list[Read]]:
-    """Yield lists of up to `size` elements."""
-    found = iter(found)
-    while part := [*islice(found, size)]:
-        yield part
-        if len(part) == size:
-            yield_gil()
-
-
-# -- key map ----------------------------------------------------------------------------------------------------------
-#
-# The map of keys to values, which one thread changes while others read it without a lock.
-#
-# Rules:
-#
-# 1. Other threads, signal handlers and finalizers may read the map at any time. There is no lock: if a signal
-#    handler or finalizer interrupted the thread that changes the map, it would wait for the lock forever. Readers use
-#    `readable`. A change to a single key is atomic. When a command changes several keys, `readable` is an `Overlay`
-#    that shows all the changes at once, until they have been moved to `items`.
-# 2. `revision` is increased before a log entry changes anything that readers see. `settled` is set to the same number
-#    when all changes of the entry are done.
-# 3. Copying a large map would hold the GIL for so long that a leader could lose its followers. So readers get a
-#    `Moment` instead, which keeps the old items of keys that change. A large map is copied only after `TRIES` failed
-#    attempts to get a `Moment`.
 
 
 def _delegate(name: str) -> Any:
@@ -687,7 +525,7 @@ class KeyMap:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
         found = self._few_under(prefix)
         if found is None:
-            behind = _behind(prefix)
+            behind = prefix_end(prefix)
             if behind is None:
                 found = [key for key in self.items if type(key) is str and key >= prefix]
             else:  # two comparisons are faster than calling `startswith`

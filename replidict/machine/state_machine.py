@@ -25,10 +25,10 @@ from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes
 from replidict.machine.codec import Codec, FaithfulCodec, encode_key, is_portable
-from replidict.machine.coordination import OtherKind
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
 from replidict.machine.key_map import Hiding, KeyMap
+from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
     MAX_CLEAR_EVENTS,
     BatchApplied,

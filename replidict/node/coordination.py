@@ -27,7 +27,7 @@ from replidict.errors import (
 )
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
-from replidict.machine.key_map import pause
+from replidict.machine.gil import pause
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import UNSEEN, key_of
 from replidict.machine.state_machine import StateMachine

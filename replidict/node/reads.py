@@ -13,7 +13,8 @@ from typing import Any, Self, TypeAlias, TypeVar
 
 from replidict.errors import ReplidictError, raise_copy
 from replidict.fork_hooks import in_forked_child
-from replidict.machine.key_map import KeyIndex, pause
+from replidict.machine.gil import pause
+from replidict.machine.key_index import KeyIndex
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.node.arguments import encoded_key, found_key, key_under
