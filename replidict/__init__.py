@@ -1,7 +1,8 @@
 """A dict that survives the loss of the machine it runs on."""
 
 from replidict import aio as aio
-from replidict.api.coordination import Leadership, Lease
+from replidict.api.leadership import Leadership
+from replidict.api.leases import Lease
 from replidict.api.locks import Held, Lock, Semaphore
 from replidict.api.queues import Job, Queue
 from replidict.api.replicated_dict import ReplicatedDict

@@ -1,7 +1,9 @@
 """The asyncio interface: the methods of `ReplicatedDict` as coroutines."""
 
 from replidict.aio.async_dict import AsyncDict, attach, open
-from replidict.aio.coordination import Leadership, Lease, Lock
+from replidict.aio.leadership import Leadership
+from replidict.aio.leases import Lease
+from replidict.aio.locks import Lock
 from replidict.aio.queues import Following, Job, Queue, Stream
 from replidict.aio.watch import Watch
 

@@ -20,7 +20,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, Unpack, overload
 
 from replidict.aio.calls import AsyncInternals, Calls, in_thread
-from replidict.aio.coordination import AsyncCoordination, make_waits
+from replidict.aio.coordination import AsyncCoordination
+from replidict.aio.locks import make_waits
 from replidict.aio.queues import AsyncQueues
 from replidict.aio.watch import Watch
 from replidict.api.coordination import WriteOptions, checked, fence_of, with_options

@@ -6,7 +6,7 @@ from collections.abc import Coroutine
 from typing import Any, Generic, Self, overload
 
 from replidict.aio.calls import AsyncInternals, Taking
-from replidict.aio.coordination import obtain
+from replidict.aio.locks import obtain
 from replidict.aio.watch import WaitingIterator
 from replidict.api.internals import K, V
 from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, wait_arguments

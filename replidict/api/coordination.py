@@ -1,296 +1,32 @@
-"""The methods of `ReplicatedDict` for leases, locks, leaders and expiring keys.
-
-Also contains the classes `Lease` and `Leadership`, which some of these methods return.
-"""
+"""The methods of `ReplicatedDict` for leases, locks, leaders and expiring keys."""
 
 from __future__ import annotations
 
 import inspect
-import logging
-import threading
-from collections.abc import Callable, Generator, Mapping
-from typing import Any, Self, TypedDict, TypeVar, get_type_hints
+from collections.abc import Callable, Mapping
+from typing import Any, TypedDict, TypeVar, get_type_hints
 
-from replidict.api.internals import Internals, K, Unpicklable, V
+from replidict.api.internals import Internals, K, V
+from replidict.api.leadership import Leadership
+from replidict.api.leases import GrantedLease, Lease, lease_steps
 from replidict.api.locks import (
     Held,
     Lock,
     Semaphore,
     Wakeup,
-    give_back,
-    is_held,
     make_waits,
-    obtain,
     wanted_lock,
     wanted_permit,
 )
-from replidict.errors import ClosedError, NotCommitted, ReplidictError, brief, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, brief, raise_copy, waits_for_itself
 from replidict.machine.outcomes import Item
-from replidict.node.arguments import check_has_run, check_iterates_nothing, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import rounded
-from replidict.node.coordination import HeldLease, Wanted, milliseconds
+from replidict.node.arguments import check_plain, check_takes, text_of, ttl_of
+from replidict.node.key_ranges import with_deadline
+from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers
-from replidict.node.proposals import result_of
-from replidict.node.reads import with_deadline
 from replidict.status import LockInfo
-from replidict.threads import Latch, in_node_thread
-
-# -- lease ------------------------------------------------------------------------------------------------------------
-#
-# `Lease`: keys that are attached to a lease are deleted when the lease ends, as in etcd.
-
-
-class GrantedLease(Unpicklable):
-    """The base class of `Lease` and of its asyncio counterpart."""
-
-    _instead = "open the directory there with share=True, and call lease() there"
-
-    def __init__(self, d: Internals[Any, Any], held: HeldLease) -> None:
-        self._leases, self._held, self._timeout = d._host.node.leases, held, d._timeout
-        self._dict: object = d
-        """A reference that keeps the dict open until the lease is revoked."""
-
-    @property
-    def id(self) -> int:
-        """A random number that identifies the lease in the cluster."""
-        return self._held.id
-
-    @property
-    def ttl(self) -> float:
-        """How long the lease lasts without a renewal, in seconds."""
-        return self._held.ttl
-
-    @property
-    def remaining(self) -> float:
-        """How many more seconds the lease lasts if it is not renewed again. Never negative."""
-        return self._leases.remaining(self._held)
-
-    @property
-    def lost(self) -> threading.Event:
-        """An event that is set when the lease has ended or may have ended.
-
-        If the cluster can't be reached, the event is set before the lease expires. If the node's disk stalls, the event
-        may be up to half a second late.
-        """
-        return self._held.lost
-
-    def check(self) -> None:
-        """Raise `LeaseLost` unless the lease is known to still be valid on every node.
-
-        Raises:
-            LeaseLost: The lease has ended, or may have ended.
-
-        Example:
-            >>> with d.lease(ttl=5) as lease:
-            ...     lease.check()
-            >>> lease.check()
-            Traceback (most recent call last):
-            replidict.errors.LeaseLost: ...
-        """
-        self._leases.check(self._held)
-
-    def __repr__(self) -> str:
-        state = "lost" if self.lost.is_set() else f"{self.remaining:.3g} s left"
-        return f"<{type(self).__name__} {self.id}, ttl {self.ttl:g} s, {state}>"
-
-
-class Lease(GrantedLease):
-    """A lease. It ends when this process stops renewing it, and the keys attached to it are then deleted.
-
-    The node's own thread renews the lease whenever a third of its ttl has passed. The lease ends when `revoke` is
-    called, at the end of its `with` block, when the dict is closed, or `ttl` seconds after the last renewal that
-    reached a majority. A child process that `os.fork` creates does not inherit the lease. See `ReplicatedDict.lease`.
-
-    Example:
-        >>> with d.lease(ttl=5) as lease:
-        ...     d.set("workers/7", "10.0.0.7:8000", lease=lease)
-        ...     lease.lost.is_set()
-        1
-        False
-    """
-
-    def revoke(self) -> None:
-        """End the lease now, and delete its keys as one change. Does nothing if the lease has already ended.
-
-        `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If no majority
-        can be reached in that time, the keys are deleted later: when a majority can be reached again, or when the lease
-        expires. In the node's thread, where finalizers may run, the call does not wait.
-
-        Example:
-            >>> lease = d.lease()
-            >>> lease.revoke()
-            >>> lease.lost.is_set()
-            True
-        """
-        done = Latch()
-        self._leases.revoke(self._held, "it was revoked", done.set)
-        if not in_node_thread():
-            done.wait(self._timeout)
-        self._dict = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.revoke()
-
-
-def lease_steps(
-    node: LocalNode, ttl: float, seconds: float, ring: Callable[[], object]
-) -> Generator[float | None, bool, HeldLease]:
-    """Request a lease, and wait up to `seconds` until it is granted. Threads and coroutines run this generator like
-    `acquire_steps`."""
-    if node.failure is not None:
-        raise_copy(node.failure)
-    held, write = node.leases.ask(ttl, ring)
-    try:
-        if not (yield seconds):
-            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
-        result_of(write)
-    except BaseException:
-        node.leases.revoke(held, "nobody waited for it")
-        raise
-    return held
-
-
-# -- leadership -------------------------------------------------------------------------------------------------------
-#
-# `Leadership`: runs a function while this process holds a lock, so that only one process of the cluster runs it at a
-# time.
-
-
-logger = logging.getLogger(__name__)
-
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
-"""The minimum and maximum backoff after a leader's work function fails, in seconds. The backoff doubles with each
-failure. The actual wait is the backoff times a random factor between 1 and 2."""
-
-
-def next_pause(last: float, led: float) -> float:
-    """Return the backoff after a leader's work function fails, in seconds. `last` is the previous backoff, or 0 if
-    there was none. `led` is how long the function ran before it failed.
-
-    If it ran for longer than `LONGEST_PAUSE`, the backoff is reset to `SHORTEST_PAUSE`.
-    """
-    return SHORTEST_PAUSE if led > LONGEST_PAUSE else min(max(2 * last, SHORTEST_PAUSE), LONGEST_PAUSE)
-
-
-class Leadership(Unpicklable):
-    """A candidate for leadership. It waits for a lock, and runs `work(held)` in a thread while it holds the lock.
-
-    - If the lock is lost, `held.lost` is set. `work` must then return, and the candidate waits for the lock again.
-    - If `work` returns while the lock is held, the lock is released and the candidate stops.
-    - If `work` raises an error, the error is logged and stored in `error`, and the lock is released. The candidate then
-      retries: immediately if the lock was lost, otherwise with increasing backoff. `SystemExit` stops the candidate.
-
-    Created by `ReplicatedDict.run_as_leader`.
-
-    Attributes:
-        error: The most recent error, whether `work` raised it or it stopped this candidate. None if there was none.
-
-    Example:
-        >>> candidate = d.run_as_leader("scheduler", lambda held: held.lost.wait())
-        >>> candidate.stop()
-        >>> candidate.is_leader
-        False
-    """
-
-    _instead = "open the directory there with share=True, and call run_as_leader() there"
-
-    def __init__(self, d: Internals[Any, Any], wanted: Wanted, work: Callable[[Held], object]) -> None:
-        self._node, self._wanted, self._work, self._timeout = d._host.node, wanted, work, d._timeout
-        self._dict: object = d  # keeps the dict open until this candidate has stopped
-        self._wakeup = Wakeup()
-        self._stopping, self._ended = Latch(), Latch()
-        self._held: Held | None = None
-        self.error: Exception | None = None
-        """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
-        self._thread = threading.Thread(target=self._run, name=f"candidate {wanted.name}", daemon=True)
-        self._thread.start()
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
-        return is_held(self._held)
-
-    def stop(self) -> None:
-        """Stop this candidate: set `held.lost`, wait for `work` to return, and release the lock.
-
-        If `work` is still running after the dict's timeout, the `held.on_lost` callbacks are called and the lock is
-        released anyway. Thread-safe and idempotent.
-        """
-        self._stopping.set()
-        self._wakeup.end()
-        held = self._held
-        if held is not None:
-            self._node.locks.end_work(held._request)
-        if threading.get_ident() == self._thread.ident or in_node_thread():
-            return
-        if not self._thread.is_alive():
-            return  # the thread has ended, or this is a forked child, which has only the thread that called `fork`
-        if not self._ended.wait(self._timeout) and held is not None:
-            self._node.locks.abandon_work(held._request)
-
-    def _run(self) -> None:
-        try:
-            self._stand()
-        finally:
-            self._dict = None  # before setting `_ended`, so that the dict is no longer kept open when `stop` returns
-            self._ended.set()
-
-    def _stand(self) -> None:
-        pause = 0.0
-        while not self._stopping.is_set:
-            try:
-                held = obtain(self._node, self._dict, self._wanted, None, wakeup=self._wakeup)
-            except ClosedError:
-                return
-            except ReplidictError as error:
-                if self._node.failure is None:
-                    self.error = error
-                    logger.exception("this candidate for the leadership of %r has ended", self._wanted.name)
-                return
-            if held is None:
-                return
-            began = self._node.clock()
-            failed = self._lead(held)
-            if failed is None:
-                return
-            pause = next_pause(pause, self._node.clock() - began) if failed else 0.0
-            self._stopping.wait(pause * self._node.engine.rng.uniform(1, 2))
-
-    def _lead(self, held: Held) -> bool | None:
-        """Run `work` once. Returns True if it failed, False if the lock was lost, or None if it finished, in which case
-        the candidate stops."""
-        self._held = held
-        failed: bool | None = None
-        try:
-            if not self._stopping.is_set:
-                result = self._work(held)
-                check_has_run(result, "run_as_leader", "use `d.aio.run_as_leader(...)`")
-                check_iterates_nothing(result, "run_as_leader")
-        except Exception as error:
-            self.error, failed = error, True
-            logger.exception("the work of the leader of %r failed", self._wanted.name)
-        finally:
-            self._held = None
-            if held.lost.is_set():
-                failed = False
-            try:
-                give_back(held, self._timeout)
-            except ReplidictError:
-                failed = False  # the lock was lost, so this does not count as a failure
-        return failed
-
-    def __repr__(self) -> str:
-        state = "leads" if self.is_leader else "over" if self._ended.is_set else "stands"
-        return f"<{type(self).__name__} {self._wanted.name!r}, {state}>"
-
-
-# -- coordination -----------------------------------------------------------------------------------------------------
-#
-# The methods of `ReplicatedDict` for leases, locks, leaders and expiring keys.
+from replidict.threads import in_node_thread
 
 
 class Coordination(Internals[K, V]):

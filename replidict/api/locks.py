@@ -19,8 +19,8 @@ from replidict.errors import (
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
 from replidict.node.calls import Returned, rounded
-from replidict.node.coordination import ASKED, HELD, OVER, WAITING, LockRequest, RequestState, Wanted
 from replidict.node.local_node import LocalNode
+from replidict.node.locks import ASKED, HELD, OVER, WAITING, LockRequest, RequestState, Wanted
 from replidict.node.proposals import Write, result_of
 from replidict.threads import Latch, WaitLock, in_node_thread
 

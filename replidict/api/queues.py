@@ -15,8 +15,9 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import value_of
 from replidict.node.arguments import encoded_value, seconds_of, ttl_of
 from replidict.node.calls import Prepared, Steps, rounded, write
-from replidict.node.coordination import JOB, JobRequest, Wanted, milliseconds
+from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
+from replidict.node.locks import JOB, JobRequest, Wanted
 
 PRIORITY_MAX = 2**31
 """Priorities are strictly between `-PRIORITY_MAX` and `PRIORITY_MAX`."""

@@ -31,8 +31,8 @@ from replidict.node.arguments import (
     warn_of_address,
 )
 from replidict.node.calls import make_current, make_recent
+from replidict.node.key_ranges import SubMap
 from replidict.node.operations import Operations, SubOperations
-from replidict.node.reads import SubMap
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.security import TLS, Strings, member_of

@@ -14,8 +14,8 @@ from replidict.machine.outcomes import Item
 from replidict.machine.queues import key_of, number_in
 from replidict.node.arguments import encoded_value, number_of, text_of
 from replidict.node.calls import Prepared, Steps
+from replidict.node.key_ranges import pairs_in_order
 from replidict.node.local_node import LocalNode
-from replidict.node.reads import pairs_in_order
 from replidict.node.watch_history import Interest
 
 

@@ -17,9 +17,10 @@ from replidict.machine.codec import value_of
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import check_has_run, check_plain, warn_of_pattern
 from replidict.node.calls import Returned, make_current, rounded
-from replidict.node.coordination import Wanted
+from replidict.node.key_ranges import keys_in_order, pairs_in_order
 from replidict.node.local_node import LocalNode
-from replidict.node.reads import Changed, keys_in_order, pairs_in_order
+from replidict.node.locks import Wanted
+from replidict.node.read_set import Changed
 
 # -- transaction retries ----------------------------------------------------------------------------------------------
 #

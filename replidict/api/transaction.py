@@ -42,7 +42,7 @@ from replidict.node.arguments import (
 from replidict.node.calls import Prepared, Steps
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
-from replidict.node.reads import ReadSet
+from replidict.node.read_set import ReadSet
 from replidict.options import Options
 
 if TYPE_CHECKING:

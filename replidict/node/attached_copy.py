@@ -20,8 +20,8 @@ from replidict.logging_thread import Logger
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
 from replidict.machine.state_machine import StateMachine
-from replidict.node.coordination import holder_at
 from replidict.node.local_node import OF_PARENT, LocalNode
+from replidict.node.locks import holder_at
 from replidict.options import Options
 from replidict.protocol import attach_messages as msg
 from replidict.status import Status

@@ -27,8 +27,10 @@ from replidict.errors import (
 from replidict.logging_thread import Logger
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
-from replidict.node.coordination import HeldLeases, LockRequests
-from replidict.node.proposals import ClusterTime, Consensus, Level, Proposals
+from replidict.node.interfaces import ClusterTime, Consensus, Level
+from replidict.node.leases import HeldLeases
+from replidict.node.locks import LockRequests
+from replidict.node.proposals import Proposals
 from replidict.node.reads import Reads
 from replidict.node.statistics import Statistics
 from replidict.node.watch_history import History

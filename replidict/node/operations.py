@@ -31,9 +31,9 @@ from replidict.node.arguments import (
     ttl_of,
 )
 from replidict.node.calls import NO_REVISION, NOTHING, Prepared, Steps, rounded
-from replidict.node.coordination import milliseconds
+from replidict.node.key_ranges import SubMap
+from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
-from replidict.node.reads import SubMap
 from replidict.options import Options
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from replidict.logging_thread import Logger, LogWriter
 from replidict.machine.codec import Codec
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Automatic, Backups
-from replidict.node.calls import Futures
+from replidict.node.futures import Futures
 from replidict.node.local_node import Ticker, Waker
 from replidict.node.raft_node import RaftNode
 from replidict.options import NO_NETWORK

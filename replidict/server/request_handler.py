@@ -26,11 +26,12 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
 from replidict.node.calls import Steps, make_current, run, write
-from replidict.node.coordination import milliseconds
+from replidict.node.key_ranges import keys_in_order
+from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, Operations
 from replidict.node.raft_node import RaftNode
-from replidict.node.reads import confirm, keys_in_order
+from replidict.node.reads import confirm
 from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest

@@ -29,7 +29,8 @@ from replidict.logging_thread import LogThrottle, LogWriter
 from replidict.machine.codec import Codec
 from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup
-from replidict.node.calls import Futures, rounded
+from replidict.node.calls import rounded
+from replidict.node.futures import Futures
 from replidict.node.local_node import Ticker, Waker
 from replidict.operating_system import user_id
 from replidict.options import NO_NETWORK, Options

@@ -1,0 +1,41 @@
+"""`Lease`: a lease with coroutine methods."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from replidict.aio.calls import Calls
+from replidict.api.leases import GrantedLease
+from replidict.node.leases import HeldLease
+
+
+class Lease(GrantedLease):
+    """A lease. Like `replidict.Lease`, but `revoke` is a coroutine and the context manager is asynchronous.
+
+    Example:
+        >>> lease = await a.lease(ttl=5)
+        >>> await lease.revoke()
+        >>> lease.lost.is_set()
+        True
+    """
+
+    def __init__(self, calls: Calls, held: HeldLease) -> None:
+        super().__init__(calls.dict, held)
+        self._calls = calls
+
+    async def revoke(self) -> None:
+        """End the lease now, and delete all its keys in a single change. Does nothing if the lease has already ended.
+
+        `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If the call is
+        cancelled, the lease still ends.
+        """
+        bell = self._calls.bell()
+        self._leases.revoke(self._held, "it was revoked", bell.ring)
+        await bell.wait(self._timeout)
+        self._dict = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.revoke()

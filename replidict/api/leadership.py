@@ -1,0 +1,150 @@
+"""`Leadership`: runs a function while this process holds a lock, so that only one process of the cluster runs it at a
+time.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from replidict.api.internals import Internals, Unpicklable
+from replidict.api.locks import (
+    Held,
+    Wakeup,
+    give_back,
+    is_held,
+    obtain,
+)
+from replidict.errors import ClosedError, ReplidictError
+from replidict.node.arguments import check_has_run, check_iterates_nothing
+from replidict.node.locks import Wanted
+from replidict.threads import Latch, in_node_thread
+
+logger = logging.getLogger(__name__)
+
+SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
+"""The minimum and maximum backoff after a leader's work function fails, in seconds. The backoff doubles with each
+failure. The actual wait is the backoff times a random factor between 1 and 2."""
+
+
+def next_pause(last: float, led: float) -> float:
+    """Return the backoff after a leader's work function fails, in seconds. `last` is the previous backoff, or 0 if
+    there was none. `led` is how long the function ran before it failed.
+
+    If it ran for longer than `LONGEST_PAUSE`, the backoff is reset to `SHORTEST_PAUSE`.
+    """
+    return SHORTEST_PAUSE if led > LONGEST_PAUSE else min(max(2 * last, SHORTEST_PAUSE), LONGEST_PAUSE)
+
+
+class Leadership(Unpicklable):
+    """A candidate for leadership. It waits for a lock, and runs `work(held)` in a thread while it holds the lock.
+
+    - If the lock is lost, `held.lost` is set. `work` must then return, and the candidate waits for the lock again.
+    - If `work` returns while the lock is held, the lock is released and the candidate stops.
+    - If `work` raises an error, the error is logged and stored in `error`, and the lock is released. The candidate then
+      retries: immediately if the lock was lost, otherwise with increasing backoff. `SystemExit` stops the candidate.
+
+    Created by `ReplicatedDict.run_as_leader`.
+
+    Attributes:
+        error: The most recent error, whether `work` raised it or it stopped this candidate. None if there was none.
+
+    Example:
+        >>> candidate = d.run_as_leader("scheduler", lambda held: held.lost.wait())
+        >>> candidate.stop()
+        >>> candidate.is_leader
+        False
+    """
+
+    _instead = "open the directory there with share=True, and call run_as_leader() there"
+
+    def __init__(self, d: Internals[Any, Any], wanted: Wanted, work: Callable[[Held], object]) -> None:
+        self._node, self._wanted, self._work, self._timeout = d._host.node, wanted, work, d._timeout
+        self._dict: object = d  # keeps the dict open until this candidate has stopped
+        self._wakeup = Wakeup()
+        self._stopping, self._ended = Latch(), Latch()
+        self._held: Held | None = None
+        self.error: Exception | None = None
+        """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
+        self._thread = threading.Thread(target=self._run, name=f"candidate {wanted.name}", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this candidate is the leader. This is False as soon as another process may have the lock."""
+        return is_held(self._held)
+
+    def stop(self) -> None:
+        """Stop this candidate: set `held.lost`, wait for `work` to return, and release the lock.
+
+        If `work` is still running after the dict's timeout, the `held.on_lost` callbacks are called and the lock is
+        released anyway. Thread-safe and idempotent.
+        """
+        self._stopping.set()
+        self._wakeup.end()
+        held = self._held
+        if held is not None:
+            self._node.locks.end_work(held._request)
+        if threading.get_ident() == self._thread.ident or in_node_thread():
+            return
+        if not self._thread.is_alive():
+            return  # the thread has ended, or this is a forked child, which has only the thread that called `fork`
+        if not self._ended.wait(self._timeout) and held is not None:
+            self._node.locks.abandon_work(held._request)
+
+    def _run(self) -> None:
+        try:
+            self._stand()
+        finally:
+            self._dict = None  # before setting `_ended`, so that the dict is no longer kept open when `stop` returns
+            self._ended.set()
+
+    def _stand(self) -> None:
+        pause = 0.0
+        while not self._stopping.is_set:
+            try:
+                held = obtain(self._node, self._dict, self._wanted, None, wakeup=self._wakeup)
+            except ClosedError:
+                return
+            except ReplidictError as error:
+                if self._node.failure is None:
+                    self.error = error
+                    logger.exception("this candidate for the leadership of %r has ended", self._wanted.name)
+                return
+            if held is None:
+                return
+            began = self._node.clock()
+            failed = self._lead(held)
+            if failed is None:
+                return
+            pause = next_pause(pause, self._node.clock() - began) if failed else 0.0
+            self._stopping.wait(pause * self._node.engine.rng.uniform(1, 2))
+
+    def _lead(self, held: Held) -> bool | None:
+        """Run `work` once. Returns True if it failed, False if the lock was lost, or None if it finished, in which case
+        the candidate stops."""
+        self._held = held
+        failed: bool | None = None
+        try:
+            if not self._stopping.is_set:
+                result = self._work(held)
+                check_has_run(result, "run_as_leader", "use `d.aio.run_as_leader(...)`")
+                check_iterates_nothing(result, "run_as_leader")
+        except Exception as error:
+            self.error, failed = error, True
+            logger.exception("the work of the leader of %r failed", self._wanted.name)
+        finally:
+            self._held = None
+            if held.lost.is_set():
+                failed = False
+            try:
+                give_back(held, self._timeout)
+            except ReplidictError:
+                failed = False  # the lock was lost, so this does not count as a failure
+        return failed
+
+    def __repr__(self) -> str:
+        state = "leads" if self.is_leader else "over" if self._ended.is_set else "stands"
+        return f"<{type(self).__name__} {self._wanted.name!r}, {state}>"

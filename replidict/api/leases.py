@@ -1,0 +1,128 @@
+"""`Lease`: keys that are attached to a lease are deleted when the lease ends, as in etcd."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Generator
+from typing import Any, Self
+
+from replidict.api.internals import Internals, Unpicklable
+from replidict.errors import NotCommitted, raise_copy
+from replidict.node.calls import rounded
+from replidict.node.leases import HeldLease
+from replidict.node.local_node import LocalNode
+from replidict.node.proposals import result_of
+from replidict.threads import Latch, in_node_thread
+
+
+class GrantedLease(Unpicklable):
+    """The base class of `Lease` and of its asyncio counterpart."""
+
+    _instead = "open the directory there with share=True, and call lease() there"
+
+    def __init__(self, d: Internals[Any, Any], held: HeldLease) -> None:
+        self._leases, self._held, self._timeout = d._host.node.leases, held, d._timeout
+        self._dict: object = d
+        """A reference that keeps the dict open until the lease is revoked."""
+
+    @property
+    def id(self) -> int:
+        """A random number that identifies the lease in the cluster."""
+        return self._held.id
+
+    @property
+    def ttl(self) -> float:
+        """How long the lease lasts without a renewal, in seconds."""
+        return self._held.ttl
+
+    @property
+    def remaining(self) -> float:
+        """How many more seconds the lease lasts if it is not renewed again. Never negative."""
+        return self._leases.remaining(self._held)
+
+    @property
+    def lost(self) -> threading.Event:
+        """An event that is set when the lease has ended or may have ended.
+
+        If the cluster can't be reached, the event is set before the lease expires. If the node's disk stalls, the event
+        may be up to half a second late.
+        """
+        return self._held.lost
+
+    def check(self) -> None:
+        """Raise `LeaseLost` unless the lease is known to still be valid on every node.
+
+        Raises:
+            LeaseLost: The lease has ended, or may have ended.
+
+        Example:
+            >>> with d.lease(ttl=5) as lease:
+            ...     lease.check()
+            >>> lease.check()
+            Traceback (most recent call last):
+            replidict.errors.LeaseLost: ...
+        """
+        self._leases.check(self._held)
+
+    def __repr__(self) -> str:
+        state = "lost" if self.lost.is_set() else f"{self.remaining:.3g} s left"
+        return f"<{type(self).__name__} {self.id}, ttl {self.ttl:g} s, {state}>"
+
+
+class Lease(GrantedLease):
+    """A lease. It ends when this process stops renewing it, and the keys attached to it are then deleted.
+
+    The node's own thread renews the lease whenever a third of its ttl has passed. The lease ends when `revoke` is
+    called, at the end of its `with` block, when the dict is closed, or `ttl` seconds after the last renewal that
+    reached a majority. A child process that `os.fork` creates does not inherit the lease. See `ReplicatedDict.lease`.
+
+    Example:
+        >>> with d.lease(ttl=5) as lease:
+        ...     d.set("workers/7", "10.0.0.7:8000", lease=lease)
+        ...     lease.lost.is_set()
+        1
+        False
+    """
+
+    def revoke(self) -> None:
+        """End the lease now, and delete its keys as one change. Does nothing if the lease has already ended.
+
+        `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If no majority
+        can be reached in that time, the keys are deleted later: when a majority can be reached again, or when the lease
+        expires. In the node's thread, where finalizers may run, the call does not wait.
+
+        Example:
+            >>> lease = d.lease()
+            >>> lease.revoke()
+            >>> lease.lost.is_set()
+            True
+        """
+        done = Latch()
+        self._leases.revoke(self._held, "it was revoked", done.set)
+        if not in_node_thread():
+            done.wait(self._timeout)
+        self._dict = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.revoke()
+
+
+def lease_steps(
+    node: LocalNode, ttl: float, seconds: float, ring: Callable[[], object]
+) -> Generator[float | None, bool, HeldLease]:
+    """Request a lease, and wait up to `seconds` until it is granted. Threads and coroutines run this generator like
+    `acquire_steps`."""
+    if node.failure is not None:
+        raise_copy(node.failure)
+    held, write = node.leases.ask(ttl, ring)
+    try:
+        if not (yield seconds):
+            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
+        result_of(write)
+    except BaseException:
+        node.leases.revoke(held, "nobody waited for it")
+        raise
+    return held

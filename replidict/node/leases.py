@@ -1,0 +1,313 @@
+"""Requests and renews the leases of one process, and detects promptly when a lease is lost.
+
+Rules:
+
+1. When a third of the shortest ttl has passed, a single command renews all leases that are in use.
+2. This process counts the ttl of a lease from the moment when it *sent* the last acknowledged renewal, and uses the
+   lease for only nine tenths of the ttl. The cluster starts counting a little later, when the leader receives the
+   renewal, but its clock may run a tenth faster than this machine's.
+3. A lease is lost when these nine tenths have passed, whether or not the cluster can be reached. It is also lost when
+   an applied log entry ends it, or when the node stops. A lost lease stays lost, and is revoked if possible. The
+   node's thread marks leases as lost. A second thread does the same in case the disk stalls (`end_overdue`).
+4. A revocation is retried until it is applied. Nothing has to wait for it, because the lease expires anyway.
+5. No `threading.Lock` protects the leases, because a signal handler or a finalizer may interrupt the code that holds
+   it, and would then wait for it forever. Instead, a lease ends when it is popped from the dict `_held`, which only
+   one caller can do. That caller marks the lease as lost and then calls the users' callbacks. A new user registers
+   its callback and then checks whether the lease is lost. So every user is notified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from math import ceil
+from typing import TypeAlias
+
+from replidict.errors import (
+    ClosedError,
+    EncodingError,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+)
+from replidict.machine import commands as cmd
+from replidict.machine.state_machine import StateMachine
+from replidict.node.interfaces import Consensus
+from replidict.node.proposals import Proposals, Write
+from replidict.options import CLOCK_DRIFT
+from replidict.threads import Latch, SetOnce, end_daemons_quietly
+
+RENEW_AFTER = 1 / 3
+"""The fraction of its ttl after which a lease is renewed."""
+
+REPEATED = (OutcomeUnknown, EncodingError)
+"""Releasing a lock or lease is retried after these errors. `EncodingError` means that the batch was too large."""
+
+REUSE_BEFORE = 0.5
+"""An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
+
+
+def do_nothing(*_: object) -> None:
+    """The callback of a caller that doesn't need to be notified."""
+
+
+Users: TypeAlias = dict[int, Callable[[str], object]]
+"""The users of a lease, such as lock requests. Maps the number of each user to its callback. If the lease is lost, each
+callback is called once with the reason, in the thread that notices the loss."""
+
+
+class HeldLease:
+    """A lease that this process holds or has requested. `granted` is set once the cluster has granted it."""
+
+    def __init__(self, lease: int, ttl: float, users: Users) -> None:
+        self.id, self.ttl, self.users = lease, ttl, users
+        self.count_from(float("-inf"))
+        self.granted = False
+        self.lost = SetOnce()
+        self.why = ""
+        """Why the lease was lost, or an empty str. This is set right before `lost`."""
+
+    def count_from(self, sent: float) -> None:
+        """Count the ttl from the time `sent`, at which the last acknowledged renewal was sent. All of these times are
+        on this machine's clock."""
+        self.counts_from = sent
+        self.until = sent + self.ttl * (1 - CLOCK_DRIFT)
+        """When the lease is considered lost (rule 2)."""
+        self.renewal = sent + self.ttl * RENEW_AFTER
+        """When the lease should be renewed. Only a lease with users is renewed."""
+
+
+class HeldLeases:
+    """All leases of one process. Any thread may call the methods in the section "any thread". Only the node's thread
+    may call the others."""
+
+    def __init__(self, engine: Consensus, machine: StateMachine, proposals: Proposals) -> None:
+        self._engine, self._machine, self._proposals = engine, machine, proposals
+        self._held: dict[int, HeldLease] = {}
+        self._shared: dict[float, HeldLease] = {}  # the leases for locks, by ttl
+        self._closing = False
+        self._renewing = False
+        self.due = float("inf")
+        """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
+        self.changed = False
+        """Set when a lease gains a user and now needs renewing before `due`. Any thread may set it."""
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    def held(self) -> tuple[int, ...]:
+        """The ids of the leases that this process holds or has requested."""
+        return (*self._held,)  # atomic even without the GIL, unlike `tuple(...)`
+
+    def ask(
+        self, ttl: float, done: Callable[[], object] = do_nothing, users: Users | None = None
+    ) -> tuple[HeldLease, Write]:
+        """Request a lease of `ttl` seconds. `users` defaults to one user with a no-op callback. `done` is called when
+        the request has been answered.
+
+        If the node has stopped, raises the error that stopped it.
+        """
+        lease = HeldLease(self._engine.rng.getrandbits(62), ttl, users or {0: do_nothing})
+        sent = self._engine.clock()
+
+        def answered() -> None:
+            if write.error is None and write.result is True:
+                self.acknowledged(lease, sent)
+            elif isinstance(write.error, NotCommitted):
+                lease.users.clear()  # don't notify the users: a lock request reports this error itself
+                self._forget(lease, str(write.error))
+            else:
+                self.revoke(lease, "it could not be granted")
+            done()
+
+        write = Write(cmd.OpenLease(lease.id, milliseconds(ttl)), 32, answered)
+        self._held[lease.id] = lease
+        try:
+            if self._closing:  # check after registering: `end_all` sets this before it looks for leases
+                raise ClosedError("this ReplicatedDict is being closed: it can't take any more leases or locks")
+            self._proposals.submit(write)
+        except BaseException:
+            self._held.pop(lease.id, None)
+            raise
+        return lease, write
+
+    def for_lock(self, ttl: float, number: int, tell: Callable[[str], object]) -> HeldLease:
+        """Return a lease for the lock request with this number. All locks with the same ttl share a lease. Call
+        `drop_user` when the lock is released.
+
+        If the lease is lost before the lock is released, `tell` is called once with the reason, perhaps even during
+        this call. The lease may not have been granted yet when this method returns, but the request for it is queued
+        ahead of all later writes.
+        """
+        lease = self._shared.get(ttl)
+        if lease is not None and (lease.users or self._engine.clock() < lease.counts_from + REUSE_BEFORE * ttl):
+            lease.users[number] = tell
+            if not lease.why or lease.users.pop(number, None) is None:
+                if self.due > lease.renewal:  # check after adding the user: `step` resets `due`, then reads users
+                    self.changed = True
+                return lease
+        lease, _ = self.ask(ttl, users={number: tell})
+        self._shared[ttl] = lease
+        return lease
+
+    def drop_user(self, lease: HeldLease | None, number: int) -> None:
+        """Remove a lock from the users of this lease, or of every shared lease if `lease` is None. A lease without
+        users is not renewed, and expires."""
+        for each in list(self._shared.values()) if lease is None else [lease]:
+            each.users.pop(number, None)
+
+    def revoke(self, lease: HeldLease, why: str, done: Callable[[], object] = do_nothing) -> None:
+        """End a lease that this process holds or has requested. `done` is called when the lease has ended."""
+        if self._forget(lease, why):
+            self.submit_until_applied(cmd.EndLeases([lease.id]), done)
+        else:
+            done()
+
+    def _forget(self, lease: HeldLease, why: str) -> bool:
+        """Mark a lease as lost, and notify its users. Returns False if it was already marked."""
+        if self._held.pop(lease.id, None) is None:
+            return False
+        lease.why = why
+        lease.lost.set()
+        while True:
+            try:
+                _, tell = lease.users.popitem()
+            except KeyError:
+                return True
+            tell(why)
+
+    def check(self, lease: HeldLease) -> None:
+        """Raise `LeaseLost` if the lease may have ended."""
+        if lease.why:
+            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {lease.why}")
+        if self._engine.clock() >= lease.until:
+            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_NOT_RENEWED}")
+
+    def remaining(self, lease: HeldLease) -> float:
+        """Return how many seconds remain until the lease is lost, if it is not renewed again."""
+        return 0.0 if lease.lost.is_set() else max(lease.until - self._engine.clock(), 0.0)
+
+    def end_overdue(self) -> None:
+        """Revoke the leases that were not renewed in time."""
+        for lease in list(self._held.values()):
+            if lease.granted and self._engine.clock() >= lease.until:
+                self.revoke(lease, _NOT_RENEWED)
+
+    def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> None:
+        """Submit an operation, and retry until it is applied (rule 4). `done` is called when it is applied, or when the
+        node has stopped."""
+
+        def answered() -> None:
+            if isinstance(write.error, REPEATED):
+                self.submit_until_applied(operation, done)
+            else:
+                done()
+
+        write = Write(operation, 64, answered)
+        try:
+            self._proposals.submit(write)
+        except ReplidictError:
+            done()  # the node has stopped
+
+    def end_all(self, seconds: float) -> None:
+        """Revoke all leases when the dict is closed. Waits up to `seconds` for the revocation to be applied.
+
+        Even with no leases, a command is sent if the cluster still stores a large result that only this process can
+        acknowledge.
+        """
+        # Ending the leases makes calls that are waiting for locks fail. If the program is exiting, don't let daemon
+        # threads print tracebacks for these errors.
+        end_daemons_quietly()
+        self._closing = True
+        leases = list(self._held.values())
+        if not leases and not self._proposals.keeps_large_result:
+            return
+        self.stop("the dict was closed")
+        done = Latch()
+        self.submit_until_applied(cmd.EndLeases([lease.id for lease in leases]), done.set)
+        done.wait(seconds)
+
+    # -- node's thread -------------------------------------------------------------------------------------------------
+
+    def acknowledged(self, lease: HeldLease, sent: float) -> None:
+        """Extend a lease whose request or renewal was applied. `sent` is the time at which this process sent it."""
+        lease.count_from(max(lease.counts_from, sent))  # do this first: `end_overdue` may run in another thread
+        lease.granted = True
+        self._recheck(lease.id)  # if the answer is late, the lease may already have ended
+        self.due = min(self.due, lease.renewal)
+
+    def step(self) -> None:
+        """Revoke leases that were not renewed in time, and renew those in use."""
+        now = self._engine.clock()
+        if self.changed:
+            self.changed = False  # reset it first: later changes set it again
+            in_use = [lease.renewal for lease in list(self._shared.values()) if lease.granted and lease.users]
+            self.due = min([self.due, *in_use])
+        if now < self.due:
+            return
+        self.due = float("inf")
+        self.end_overdue()
+        granted = [lease for lease in list(self._held.values()) if lease.granted]
+        living = [lease for lease in granted if lease.users and now < lease.until]
+        renewal = min((lease.renewal for lease in living), default=float("inf"))
+        if renewal <= now and not self._renewing:
+            self._renew(living, now)
+        if self._renewing:
+            renewal = float("inf")
+        self.due = min([renewal, *(lease.until for lease in granted if now < lease.until)])
+
+    def _renew(self, leases: list[HeldLease], sent: float) -> None:
+        def answered() -> None:
+            self._renewing = False
+            self.due = float("-inf")
+            if write.error is None:
+                for lease in leases:
+                    self.acknowledged(lease, sent)
+
+        self._renewing = True
+        write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
+        # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
+        # extends leases that the cluster has already granted.
+        self._proposals.submit(write, first=True)
+
+    def elapse(self, seconds: float) -> None:
+        """For tests: pretend that the last renewals were sent `seconds` earlier."""
+        for lease in list(self._held.values()):
+            lease.count_from(lease.counts_from - seconds)
+        self.due = float("-inf")
+
+    def on_rows_changed(self, names: Iterable[str]) -> None:
+        """Check the leases whose rows have changed. `names` are the names of all changed rows."""
+        for name in names:
+            if name.startswith("lease:"):
+                self._recheck(int(name.removeprefix("lease:")))
+
+    def _recheck(self, number: int) -> None:
+        lease = self._held.get(number)
+        if lease is not None and lease.granted and number not in self._machine.coordination.leases.open:
+            self._forget(lease, "according to the log, it has expired or was released")
+
+    def recheck_all(self) -> None:
+        """Recheck all leases after a snapshot has been installed."""
+        for number in list(self._held):
+            self._recheck(number)
+
+    def stop(self, why: str) -> None:
+        """Mark all leases as lost."""
+        for lease in list(self._held.values()):
+            self._forget(lease, why)
+
+    def abandon(self, why: str) -> None:
+        """Forget all leases in a forked child. The leases belong to the parent, so their users are not notified."""
+        for lease in list(self._held.values()):
+            lease.users.clear()
+        self.stop(why)
+
+
+_NOT_RENEWED = "no renewal was acknowledged in time"
+
+
+def milliseconds(seconds: float) -> int:
+    """Convert seconds to milliseconds. The result is rounded up, and one is added because the cluster's clock shows
+    whole milliseconds."""
+    return ceil(seconds * 1000) + 1

@@ -1,0 +1,151 @@
+"""`ReadSet` records which keys a transaction has read, and makes sure that all its reads see the same state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any
+
+from replidict.machine.outcomes import Item
+from replidict.machine.state_machine import StateMachine
+from replidict.node.arguments import encoded_key, found_key, key_under
+from replidict.node.key_ranges import Result, SubMap, in_insertion_order, pairs_in_order, within_a_step
+from replidict.options import Options
+
+
+class Changed(BaseException):
+    """Aborts the body of a transaction that would otherwise see two different states of the dict. `except Exception`
+    does not catch it."""
+
+
+class ReadSet:
+    """The keys that a transaction has read, and whether it depends on the whole dict. All reads see the same state, or
+    raise `Changed`."""
+
+    def __init__(self, machine: StateMachine, options: Options, prefix: str = "") -> None:
+        """If `prefix` is given, the transaction reads the sub-dict with this prefix, and the methods take keys without
+        the prefix."""
+        self._whole, self._options, self._prefix = machine, options, prefix
+        self._machine = SubMap(machine, prefix) if prefix else machine
+        self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
+        self.changed: list[Hashable] | None = None
+        """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
+        list means that only other keys have changed, but the transaction depends on the whole dict."""
+        self.revision = machine.settled
+        """The revision of the state that all reads see."""
+        self._readable = machine.readable
+        self.whole = False
+        """Whether the transaction depends on the whole dict."""
+        self.copy: Mapping[Hashable, Item] | None = None
+        """The copy of the dict that all further reads use, or None if they read the dict itself."""
+
+    @property
+    def has_read(self) -> bool:
+        """Whether anything was read."""
+        return self.whole or bool(self._seen)
+
+    @property
+    def keys(self) -> Iterable[Hashable]:
+        """The keys that were read individually. The keys of a sub-dict include its prefix."""
+        return map(self._full, self._seen) if self._prefix else self._seen
+
+    def _full(self, key: Hashable) -> Hashable:
+        return key_under(self._prefix, key) if self._prefix else key
+
+    @property
+    def checks(self) -> list[tuple[bytes, int | None]]:
+        """A pair for each key that was read: the encoded key, and the revision that wrote its value. The revision is
+        None if the key was absent."""
+        return [(seen, None) if isinstance(seen, bytes) else (seen.key, seen.revision) for seen in self._seen.values()]
+
+    def stale(self) -> bool:
+        """Whether others have changed anything that the transaction has read, as far as this copy knows."""
+        if self.changed is None:
+            self.changed = within_a_step(self._whole, self._compare)[1]
+        return self.changed is not None
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item of a key, or None."""
+        if self.copy is not None:
+            return self.copy.get(key)
+        machine = self._machine
+        if type(key) is str:
+            item = machine.find(key)
+            if item is not None and item.revision <= self.revision and self._compare() is None:
+                self._seen[key] = item  # it belongs to the same state as all earlier reads
+                return item
+        encoded = self.found(key)
+        if encoded is None:
+            return None
+        item = self._read(lambda: machine.find(key))
+        self._seen[key] = encoded if item is None else item
+        return item
+
+    def encoded(self, key: Hashable) -> bytes:
+        """Encode a key. Raises `EncodingError` if it can't be stored as a key."""
+        seen = self._seen.get(key) if type(key) is str else None  # 1 and 1.0 are equal, but are encoded differently
+        if seen is None:
+            return encoded_key(self._full(key), self._options)
+        return seen if isinstance(seen, bytes) else seen.key
+
+    def found(self, key: Hashable) -> bytes | None:
+        """Encode a key for a lookup. Returns None if the dict can't contain an equal key (see `found_key`)."""
+        return self.encoded(key) if type(key) is str else found_key(self._full(key), self._options)
+
+    def everything(self) -> Mapping[Hashable, Item]:
+        """Return a copy of the dict. All later reads use the same copy."""
+        if self.copy is None:
+            if self._prefix:
+                self.copy = in_insertion_order(self.page("", None, None))
+            else:
+                self.copy = self._read(self._whole.copy)
+                self.whole = True
+        return self.copy
+
+    def count(self, present: Mapping[Hashable, bool]) -> int:
+        """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
+        whether the key now exists."""
+        if self._prefix:
+            copy = self.everything()
+            return len(copy) + sum(there - (key in copy) for key, there in present.items())
+        machine = self._machine
+        count = self._read(
+            lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
+        )
+        self.whole = True
+        return count
+
+    def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
+        # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
+        revision, found = pairs_in_order(self._whole, prefix, after, limit, reverse, self._prefix)
+        same = revision == self.revision and self._whole.readable is self._readable
+        if not same and (self._seen or self.whole):
+            self.changed = self._compare() or []
+            raise Changed
+        self.revision, self.whole = revision, True
+        return found
+
+    def _read(self, read: Callable[[], Result]) -> Result:
+        """Call `read`, and return its result. Raises `Changed` if anything that the transaction read earlier has
+        changed since then."""
+        settled, (readable, found, changed) = within_a_step(
+            self._whole, lambda: (self._whole.readable, read(), self._compare())
+        )
+        if changed is not None:
+            self.changed = changed
+            raise Changed
+        self.revision, self._readable = settled, readable
+        return found
+
+    def _compare(self) -> list[Hashable] | None:
+        """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
+        has changed."""
+        whole = self._whole
+        if whole.revision == whole.settled == self.revision and whole.readable is self._readable:
+            return None
+        keys = []
+        for key, seen in self._seen.items():
+            present = self._machine.find(key)
+            if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
+                keys.append(self._full(key))
+        return keys if keys or self.whole else None
