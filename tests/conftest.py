@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.wire_nets import Net, a_net
-from tests.wire_support import Certificates
+from tests.support.wire import Certificates
+from tests.support.wire_nets import Net, a_net
 
 # Property tests are seeded, and don't depend on the machine's speed. `--hypothesis-profile=random` tries new examples.
 settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])

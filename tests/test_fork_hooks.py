@@ -19,7 +19,7 @@ from replidict.fork_hooks import open_closed_in_child
 from replidict.storage.directory import Directory
 from replidict.transport import sockets as tcp_connection
 from replidict.transport import unix
-from tests.clusters import free_addresses
+from tests.support.clusters import free_addresses
 
 
 @contextmanager

@@ -19,8 +19,8 @@ from replidict import ReplicatedDict
 from replidict.errors import ReplidictError, SecurityError
 from replidict.security import TLS, certificate_is_for, member_of, security_for, split_address
 from replidict.server import open_node
-from tests.clusters import free_addresses, wait_until
-from tests.wire_support import Certificates
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.wire import Certificates
 
 LOOPBACK = ["127.0.0.1:7000", "127.8.9.10:7000", "[::1]:7000", "localhost:7000", "LOCALHOST:7000"]
 ELSEWHERE = ["10.0.0.1:7000", "[fe80::1]:7000", "db1:7000", "localhost.example:7000", "127.0.0.1.example:7000",

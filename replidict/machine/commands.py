@@ -430,7 +430,7 @@ LEVEL_OF: dict[type, int] = {
     ),
 }
 """The feature level that each command and operation needs. `RaiseLevel` is omitted, because it may be proposed at any
-level. Once a level is released, its entries here never change: see `tests/test_released_commands.py`."""
+level. Once a level is released, its entries here never change: see `tests/compat/test_released_commands.py`."""
 
 encode = msgspec.msgpack.Encoder().encode
 decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode

@@ -12,7 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.guards import GUARDS, STORY_OPTIONS, Guard, without
+from tests.simulator.mutants import GUARDS, STORY_OPTIONS, Guard, without
 from tests.simulator.run_under_faults import Result, new_cluster, simulate
 
 BROKEN = re.compile(r"^(TypeError|AttributeError|NameError|KeyError):", re.MULTILINE)

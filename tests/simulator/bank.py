@@ -2,7 +2,7 @@
 
 Every state on every node must keep these rules: the total amount of money is constant, somebody is on duty (write
 skew), and no more seats are taken than exist (phantoms). The results that the tellers get must be strictly
-serializable, which `tests.linearizability` checks.
+serializable, which `tests.support.linearizability` checks.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from replidict.node.proposals import Write
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
-from tests.history import Operation
-from tests.linearizability import check
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import History
 from tests.simulator.healing import compare, heal
 from tests.simulator.operators import Operator
 from tests.simulator.run_under_faults import new_cluster
+from tests.support.history import Operation
+from tests.support.linearizability import check
 
 ACCOUNTS = ("alice", "bob", "carol")
 DUTIES = ("duty 0", "duty 1")

@@ -27,9 +27,9 @@ from replidict.node.proposals import Write
 from replidict.node.reads import Read
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
-from tests.history import Operation
 from tests.simulator.check_states import marker_of
 from tests.simulator.checked_cluster import cluster_of
+from tests.support.history import Operation
 
 SINGLE = {"put": 6, "add": 2, "cas": 4, "pop": 2, "delete": 2, "setdefault": 2, "replace": 1, "poison": 0.2, "get": 8}
 SPANNING = {**SINGLE, "update": 3, "popitem": 2, "clear": 0.3, "len": 1, "snapshot": 2}

@@ -16,8 +16,7 @@ from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from replidict.testing.simulator.simulate import _quiet
-from tests.linearizability import check
-from tests.simulator import guards, limits
+from tests.simulator import limits, mutants
 from tests.simulator.all_faults import AllFaults
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.clients import Client, History, Workload, complete_history
@@ -26,6 +25,7 @@ from tests.simulator.healing import compare, heal
 from tests.simulator.operators import Operator
 from tests.simulator.upgrades import Upgrades
 from tests.simulator.watchers import Watchers
+from tests.support.linearizability import check
 
 
 @dataclass
@@ -123,7 +123,7 @@ def simulate(
     result = Result(seed, nodes, changing, seconds)
     with (
         limits.in_force(constants),
-        guards.without(without),
+        mutants.without(without),
         new_cluster(seed, nodes, options, keep_trace=keep_trace) as cluster,
         (upgrades := Upgrades(cluster, random.Random(f"seed {seed} releases"))).in_force(),
     ):

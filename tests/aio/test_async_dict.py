@@ -1,0 +1,573 @@
+"""The dict for coroutines: its methods, its use of event loops instead of threads, and calls whose event loop has
+ended."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import threading
+import time
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from decimal import Decimal
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import (
+    ClosedError,
+    Held,
+    HistoryLost,
+    LockLost,
+    LockTimeout,
+    Member,
+    NotCommitted,
+    Options,
+    ReadTimeout,
+    ReplicatedDict,
+    TransactionConflict,
+    aio,
+)
+from replidict.aio import AsyncDict
+from tests.support.clusters import Dict, alone, cluster, free_addresses, node_of, open_member, wait_until
+
+Async = AsyncDict[Any, Any]
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "alone", timeout=60.0) as opened:
+        yield opened
+
+
+@pytest.fixture(autouse=True)
+def nothing_said(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """Check that asyncio logs nothing. All tests here run in its debug mode."""
+    yield
+    said = [record.getMessage() for record in caplog.records if record.name == "asyncio"]
+    assert not [text for text in said if "took" not in text]  # ignore slow callbacks: the machine may be busy
+
+
+@pytest.fixture
+def a(d: Dict) -> Async:
+    return d.aio
+
+
+def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Let a coroutine function be called like a plain one: it runs in a new event loop, in debug mode."""
+    return wraps(test)(lambda *arguments, **named: asyncio.run(test(*arguments, **named), debug=True))
+
+
+async def until(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        await asyncio.sleep(0.001)
+
+
+OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [
+    ("set", ("a", 1), {}),
+    ("set", ("b", [2]), {"ttl": 1000}),
+    ("set", ("b", {1, 2}), {"ttl": 0}),
+    ("set", ([], 1), {}),
+    ("set", ("a", object()), {}),
+    ("set", ("a", 1), {"lease": 5}),
+    ("set", ("a", 1), {"fence": 5}),
+    ("set", ("a", 1), {"timeout": -1}),
+    ("add", ("a", 2), {}),
+    ("add", ("c", 3), {}),
+    ("compare_and_set", ("c", 3, 4), {}),
+    ("compare_and_set", ("c", 3, 5), {}),
+    ("replace", ("c", 6), {"revision": 4}),
+    ("replace", ("c", 6), {"revision": "4"}),
+    ("expire", ("c", 1000), {}),
+    ("expire", ("x", 1000), {}),
+    ("increment", ("n",), {}),
+    ("increment", ("n", Decimal("1.5")), {}),
+    ("increment", ("b",), {}),
+    ("increment", ("m", 1), {"default": 0.5}),
+    ("get", ("n",), {"linearizable": True}),
+    ("get", ("x", 7), {"max_staleness": 5}),
+    ("get", ("x",), {"max_staleness": -1}),
+    ("versioned", ("c",), {"linearizable": True}),
+    ("setdefault", ("a", 9), {}),
+    ("setdefault", ("s",), {}),
+    ("update", ({"u": 1},), {"v": 2}),
+    ("update", ([("w", 1), ("z", 2)],), {}),
+    ("update", (), {"timeout": 1}),
+    ("set_many", ({"m1": 1, "m2": 2},), {"ttl": 1000}),
+    ("set_many", ([("m1", print)],), {}),
+    ("set_many", ({"m1": 1},), {"fence": 5}),
+    ("delete_many", (["m1", "m2", "m3"],), {}),
+    ("delete_many", ("m1",), {}),
+    ("delete", ("u",), {}),
+    ("delete", ("u",), {}),
+    ("pop", ("v",), {}),
+    ("pop", ("v",), {}),
+    ("pop", ("v", 5), {}),
+    ("popitem", (), {}),
+    ("snapshot", (), {}),
+    ("break_lock", ("x",), {"token": 1}),
+    ("break_lock", ("x",), {"token": "1"}),
+    ("members", (), {}),
+    ("remove_peer", ("127.0.0.1:1",), {}),
+    ("add_peer", ("127.0.0.1:1",), {}),
+    ("transfer_leadership", ("127.0.0.1:1",), {}),
+    ("backup", ("/nowhere/at/all",), {}),
+    ("barrier", (), {}),
+    ("wait_ready", (), {}),
+    ("clear", (), {}),
+    ("popitem", (), {}),
+]
+"""Calls, in order: method, positional arguments, keyword arguments."""
+
+
+def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
+    """Each method gives the same result as that of `ReplicatedDict`, or raises the same error with the same text."""
+
+    def outcome(call: Callable[[], Any]) -> object:
+        try:
+            found = call()
+        except Exception as error:  # noqa: BLE001 -- errors of any type are compared
+            return type(error), str(error)
+        if isinstance(found, tuple) and found and isinstance(found[0], Member):
+            return [replace(member, digest="", digest_index=0) for member in found]  # digests are made now and then
+        return found
+
+    async def call(a: Async, name: str, args: Any, kwargs: Any) -> Any:
+        result = getattr(a, name)(*args, **kwargs)
+        assert inspect.isawaitable(result)
+        return await result
+
+    with Dict(tmp_path / "one") as one, Dict(tmp_path / "two") as two, asyncio.Runner(debug=True) as runner:
+        for name, args, kwargs in OPERATIONS:
+            expected = outcome(lambda: getattr(one, name)(*args, **kwargs))  # noqa: B023
+            found = outcome(lambda: runner.run(call(two.aio, name, args, kwargs)))  # noqa: B023
+            assert found == expected, (name, args)
+            assert two.snapshot() == one.snapshot()
+
+
+def test_no_method_is_missing() -> None:
+    """`AsyncDict` has the methods of `ReplicatedDict`, with the same parameters. Those that may wait are coroutines."""
+    without = {"aio", "attach", "copy", "restore", "submit"}
+    plain = {
+        "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "revision", "run_as_leader", "scan",
+        "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
+    }  # fmt: skip
+    names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - without
+    assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names
+    assert {name for name in names if not inspect.iscoroutinefunction(getattr(AsyncDict, name))} == plain
+    for name in names - {"revision"}:
+        theirs, ours = (inspect.signature(getattr(kind, name)).parameters for kind in (ReplicatedDict, AsyncDict))
+        assert [(p.name, p.kind, p.default) for p in ours.values() if p.name != "default"] == [
+            (p.name, p.kind, p.default) for p in theirs.values() if p.name != "default"
+        ], name
+    assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
+    assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
+
+
+def test_reads_of_memory_need_no_await(d: Dict) -> None:
+    """Plain reads are those of the dict. `d.aio` is always the same object, and `sync` is the dict."""
+    d.update({"a": 1, "b": 2})
+    a = d.aio
+    assert a is d.aio and a.sync is d
+    assert a["a"] == 1 and "b" in a and "c" not in a and len(a) == 2
+    assert list(a) == ["a", "b"] and list(reversed(a)) == ["b", "a"] and dict(a) == {"a": 1, "b": 2}
+    assert list(a.keys()) == ["a", "b"] and list(a.values()) == [1, 2] and list(a.items()) == [("a", 1), ("b", 2)]
+    assert a.scan(limit=1) == [("a", 1)] and a.ttl("a") is None and a.locks() == () and a.leader("x") is None
+    assert a.revision == d.revision and a.status().keys == 2 and "2 keys" in repr(a)
+    with pytest.raises(KeyError):
+        a["c"]
+
+
+@in_a_loop
+async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> None:
+    """`aio.open` opens and closes the dict in the background, and raises the same errors as `ReplicatedDict`."""
+    async with aio.open(tmp_path / "d", timeout=60.0) as a:
+        assert await a.set("x", 1) == 1
+        assert a.sync["x"] == 1
+    with pytest.raises(ClosedError):
+        await a.set("x", 2)
+    with pytest.raises(ValueError, match="peers= needs address="):
+        async with aio.open(tmp_path / "e", peers=["127.0.0.1:1"]):
+            pass
+
+
+@in_a_loop
+async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An event loop is woken once for all answers of a step of the node, and no thread is started."""
+    node, a = d._host.node, d.aio
+    gate = threading.Event()
+    woken: list[int] = []
+
+    await a.set("x", 0)  # opens the session
+    await a.barrier()
+    loop = asyncio.get_running_loop()
+    [inbox] = a._calls._inboxes.values()
+    wake = loop.call_soon_threadsafe
+
+    def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
+        woken.append(len(inbox._rung))
+        return wake(*args, **kwargs)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
+    node.call(gate.wait)
+    threads = threading.active_count()
+    writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
+    await asyncio.sleep(0)
+    assert threading.active_count() == threads
+    gate.set()
+    assert len(set(await asyncio.gather(*writes))) == 200
+    assert woken == [200]
+
+
+@in_a_loop
+async def test_a_large_value_for_many_callers(d: Dict) -> None:
+    """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
+    d["large"], gate, proposals = bytes(600_000), threading.Event(), d._host.node.proposals
+
+    before = proposals._sequence
+    d._host.node.call(gate.wait)
+    calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
+    await asyncio.sleep(0)
+    gate.set()
+    assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
+    assert proposals._sequence - before >= 10
+
+
+def test_any_number_of_loops(a: Async) -> None:
+    """Event loops in several threads can use one dict at the same time, and the dict forgets loops that have ended."""
+
+    @in_a_loop
+    async def write(name: str) -> None:
+        await asyncio.gather(*(a.set(f"{name}/{number}", number) for number in range(50)))
+        async with a.lock("one for all"):
+            assert await a.get(f"{name}/7", linearizable=True) == 7
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, "abcd"))
+    assert len(a) == 200
+
+    def forgotten() -> bool:
+        gc.collect()
+        return len(a._calls._inboxes) == 0
+
+    wait_until(forgotten, "the node's thread has finished its last step")
+
+
+def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
+    """If an event loop is closed while calls are in flight, they leave no lock, waiter or watch behind, and other
+    callers are not affected."""
+    gate = threading.Event()
+
+    async def hold() -> None:
+        async with a.lock("x"):
+            await a.set("y", 1)
+
+    async def look() -> None:
+        await a.watch(snapshot=True).next()
+
+    async def begin() -> list[asyncio.Task[Any]]:
+        d._host.node.call(gate.wait)
+        calls = [hold(), look(), a.set("z", 1), a.barrier(), a.transact(lambda t: t.setdefault("v", 1))]
+        tasks = [asyncio.ensure_future(call) for call in calls]
+        await asyncio.sleep(0)
+        return tasks
+
+    loop = asyncio.new_event_loop()
+    tasks = loop.run_until_complete(begin())
+    loop.close()
+    gate.set()
+    d["w"] = 1
+    d._host.node.call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
+    for task in tasks:
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # the test leaves them pending
+    del tasks, task
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        gc.collect()
+    wait_until(lambda: d.locks() == () and not d._host.node.locks._requests, "the lock is given back")
+    assert d["z"] == 1 and "y" not in d
+    assert d.status().watchers == 0
+
+
+def test_there_is_no_leader(tmp_path: Path) -> None:
+    """Without a leader, calls raise the same errors as for threads when their timeout has expired. A cancelled write
+    may still be applied, until its timeout expires."""
+    addresses = free_addresses(2)
+
+    async def main(a: Async) -> None:
+        with pytest.raises(NotCommitted, match=r"no leader could be reached within 0\.05 s"):
+            await a.set("x", 1, timeout=0.05)
+        with pytest.raises(ReadTimeout, match=r"within 0\.05 s"):
+            await a.get("x", linearizable=True, timeout=0.05)
+        with pytest.raises(ReadTimeout, match="no time was left to ask a majority"):
+            await a.get("x", linearizable=True, timeout=0)
+        assert not await a.wait_ready(0.05)
+        assert not await a.lock("l").acquire(timeout=0.05)
+        with pytest.raises(LockTimeout, match="no majority"):
+            async with a.lock("l"):
+                pass
+        with pytest.raises(NotCommitted, match="no majority granted a lease"):
+            await a.lease()
+        for name, timeout in (("given up", 0.05), ("written", 600.0)):
+            task = asyncio.ensure_future(a.set(name, 1, timeout=timeout))
+            await asyncio.sleep(0)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+        await until(lambda: len(a.sync._host.node.proposals._left) == 1, "one write is given up")
+
+    with open_member(tmp_path, addresses, 0, timeout=0.3) as one:
+        asyncio.run(main(one.aio), debug=True)
+        with open_member(tmp_path, addresses, 1):
+            assert one.wait_ready(60)
+            wait_until(lambda: "written" in one, "the cancelled write is applied")
+            one.barrier(timeout=60)
+            assert list(one) == ["written"]
+
+
+@in_a_loop
+async def test_closed_while_something_is_awaited(a: Async) -> None:
+    """When the dict is closed, all calls and iterations that wait raise `ClosedError`."""
+
+    async def iterate() -> None:
+        async for _ in a.watch():
+            pass
+
+    with pytest.raises(KeyError, match="the block"):
+        async with a.lock("x"):
+            waiting: list[Awaitable[Any]] = [a.lock("x").acquire(), a.watch().next(), iterate()]
+            tasks = [asyncio.ensure_future(each) for each in waiting]
+            candidates = [a.run_as_leader(name, lambda held: asyncio.Event().wait()) for name in "xy"]
+            await until(lambda: candidates[1].is_leader, "it leads")
+            await until(lambda: a.locks()[0].waiters == 2 == a.status().watchers, "all of them wait")
+            await a.close()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+            assert [type(outcome) for outcome in outcomes] == [ClosedError] * 3
+            for candidate in candidates:
+                await candidate.wait()
+                assert candidate.error is None
+            with pytest.raises(ClosedError):
+                await a.lock("y").acquire()
+            with pytest.raises(ClosedError):
+                await a.barrier()
+            with pytest.raises(ClosedError):
+                a.watch()
+            raise KeyError("the block ends with this, and not with LockLost")
+
+
+@in_a_loop
+async def test_locks(a: Async) -> None:
+    """One task at a time holds a lock, in the order of the requests, even if all use the same lock object. A task that
+    has lost its lock gets `LockLost`. A semaphore never grants more permits than it has."""
+    inside: list[int] = []
+
+    async def enter(lock: aio.Lock, number: int) -> None:
+        async with lock as held:
+            assert lock.held is held and lock.locked()
+            inside.append(number)
+            await asyncio.sleep(0)
+            assert inside[-1] == number
+            held.check()
+
+    lock = a.lock("x", info="me")
+    await asyncio.gather(*(enter(lock, number) for number in range(8)))
+    assert inside == list(range(8)) and not lock.locked() and lock.held is None and "unlocked" in repr(lock)
+    with pytest.raises(RuntimeError, match="is not held by this object"):
+        await lock.release()
+    with pytest.raises(LockLost):
+        async with lock as held:
+            assert not await a.lock("x").acquire(blocking=False)
+            assert await a.break_lock("x", token=held.token)
+    permits = a.semaphore("s", 2)
+    assert await permits.acquire() and await permits.acquire() and not await permits.acquire(timeout=0.01)
+    await permits.release()
+    await permits.release()
+
+
+@in_a_loop
+async def test_watching(tmp_path: Path) -> None:
+    """A watch reports each change once, in order. It can begin with a snapshot, and raises `HistoryLost` if it has
+    missed changes."""
+    async with aio.open(tmp_path / "d", options=Options(history_entries=10)) as a:
+        await a.set("x", 0)
+        async with a.watch(snapshot=True) as watch:
+            state = await watch.next(0)
+            assert state is not None and (state.kind, len(state.events)) == ("snapshot", 1)
+            assert await watch.next(0) is None and await watch.next(0.01) is None
+            waiting = asyncio.ensure_future(watch.next())
+            await asyncio.sleep(0)
+            writes = asyncio.gather(*(a.set(f"k{number}", number) for number in range(5)))
+            found = [await waiting, *[await watch.next() for _ in range(4)]]
+            assert [change.events[0].key for change in found if change] == [f"k{number}" for number in range(5)]
+            await writes
+            for number in range(50):
+                await a.set(f"k{number}", 0)
+            with pytest.raises(HistoryLost):
+                await watch.next()
+        with pytest.raises(ClosedError):
+            await watch.next()
+        assert [change async for change in watch] == []
+        async for change in a.watch(after=1, resync=True):
+            assert (change.kind, change.revision, len(change.events)) == ("snapshot", a.revision, 51)
+            break
+        gc.collect()
+        assert a.status().watchers == 0
+
+
+@in_a_loop
+async def test_a_busy_watcher_lets_other_tasks_run(a: Async) -> None:
+    """A task that reads many changes, all available already, lets other tasks of its event loop run in between."""
+    async with a.watch() as watch:
+        for number in range(100):
+            await a.set("x", number)
+        turns = 0
+
+        async def others() -> None:
+            nonlocal turns
+            while True:
+                turns += 1
+                await asyncio.sleep(0)
+
+        other = asyncio.ensure_future(others())
+        assert len([await watch.next(0) for _ in range(100)]) == 100
+        other.cancel()
+        assert turns > 1
+
+
+@in_a_loop
+async def test_transactions(a: Async) -> None:
+    """A transaction that conflicts with another write runs again, or raises `TransactionConflict`. Its writes are
+    applied once, and all at the same time."""
+    await a.update({"a": 100, "b": 0})
+
+    async def move(t: Any, by: int) -> int:
+        t["a"] -= by
+        await asyncio.sleep(0)
+        t["b"] += by
+        return int(t["b"])
+
+    assert sorted(await asyncio.gather(*(a.transact(move, 1) for _ in range(20)))) == list(range(1, 21))
+    assert (a["a"], a["b"]) == (80, 20)
+    with pytest.raises(TransactionConflict, match="'a' changed"):
+        async with a.transaction(linearizable=True) as t:
+            t["b"] = t["a"]
+            await a.set("a", 10)
+    with pytest.raises(ZeroDivisionError):
+        async with a.transaction() as t:
+            t["b"] = 1 / 0
+    assert (a["a"], a["b"]) == (10, 20)
+
+    async def in_a_group(t: Any) -> None:
+        async with asyncio.TaskGroup() as group:
+            t["b"] = t["a"] if t["a"] > 10 else await a.increment("a") and t["c"]
+            group.create_task(asyncio.sleep(0))
+
+    assert await a.transact(in_a_group) is None and a["b"] == 11
+
+
+@in_a_loop
+async def test_one_leads(tmp_path: Path) -> None:
+    """Only one candidate runs the work. The work is cancelled when its lock is lost, moves to another candidate when
+    its own one stops, and runs again after an error."""
+    with cluster(tmp_path, 2) as nodes:
+        one, two = (node.aio for node in nodes)
+        leading: list[str] = []
+
+        def work(name: str) -> Callable[[Held], Awaitable[None]]:
+            async def lead(held: Held) -> None:
+                leading.append(name)
+                try:
+                    if len(leading) == 1:
+                        raise OSError("the first time it fails")
+                    await asyncio.Event().wait()
+                finally:
+                    leading.append(f"{name} ends")
+
+            return lead
+
+        async with one.run_as_leader("work", work("one")) as first:
+            await until(lambda: leading == ["one", "one ends", "one"], "it is tried again")
+            assert first.is_leader and "leads" in repr(first) and isinstance(first.error, OSError)
+            leader = one.leader("work")
+            assert leader is not None
+            async with two.run_as_leader("work", work("two")) as second:
+                await until(lambda: one.locks()[0].waiters == 1, "the other one stands, too")
+                assert not second.is_leader
+                assert await two.break_lock("work", token=leader.token)
+                await until(lambda: sorted(leading[3:]) == ["one ends", "two"], "it was lost, and is led elsewhere")
+                await until(lambda: second.is_leader and not first.is_leader, "and both know")
+            await until(lambda: leading[5:] == ["two ends", "one"], "it comes back")
+        assert leading[7:] == ["one ends"] and "over" in repr(first)
+        done = one.run_as_leader("work", lambda held: asyncio.sleep(0))
+        await done.wait()
+        assert done.error is None and one.locks() == ()
+
+
+@in_a_loop
+async def test_work_that_ends_because_the_lock_was_lost_has_not_failed(
+    a: Async, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Work that raises `LockLost` because it has lost its lock starts again at once, without the pause that follows
+    other errors."""
+    for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
+        monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
+    tokens: list[int] = []
+
+    async def work(held: Held) -> None:
+        tokens.append(held.token)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            held.check()
+
+    async with a.run_as_leader("taken", work) as candidate:
+        await until(lambda: len(tokens) == 1, "it leads")
+        assert await a.break_lock("taken", token=tokens[0])
+        await until(lambda: len(tokens) == 2, "it leads again")
+        assert isinstance(candidate.error, LockLost)
+
+
+@in_a_loop
+async def test_work_that_is_no_coroutine_function(a: Async) -> None:
+    """If the work is a plain function, the error says that its result can't be awaited."""
+    async with a.run_as_leader("work", lambda held: held.name) as candidate:  # type: ignore[arg-type,return-value]
+        await until(lambda: candidate.error is not None, "its work was called")
+        assert "it returned 'work', which can't be awaited" in str(candidate.error)
+
+
+@in_a_loop
+async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the node's copy can't be read, `next` still returns after its timeout, and `close` ends it."""
+    node = node_of(d)
+    monkeypatch.setattr(node, "_is_as_new", lambda: False)
+    node.call_and_wait(node.withhold_copy)
+
+    watch = d.aio.watch(snapshot=True)
+    async with asyncio.timeout(60):
+        assert await watch.next(0.01) is None
+        waiting = asyncio.ensure_future(watch.next())
+        await asyncio.sleep(0)
+        watch.close()
+        with pytest.raises(ClosedError):
+            await waiting
+
+
+@in_a_loop
+async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
+    """A candidate in an attached process waits for the copy for longer than plain reads do."""
+    with alone(tmp_path / "d", "attached") as d:
+        node = d._host.node
+        node.patience = 0.01
+        node.call_and_wait(node.withhold_copy)
+        async with d.aio.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:
+            await asyncio.wait([candidate._task], timeout=0.1)
+            assert candidate.error is None
+            node.call(node.show_copy)
+            await until(lambda: candidate.is_leader, "it leads")

@@ -1,0 +1,167 @@
+"""`submit`: one thread has many writes in flight, and each future is resolved."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import ClosedError, ReplicatedDict, StorageError
+from tests.server.test_share_cluster import standing_still
+from tests.support.clusters import Dict, free_addresses, wait_until
+
+PATIENCE = 60.0  # seconds
+
+
+@pytest.fixture
+def alone(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "alone", timeout=PATIENCE) as opened:
+        yield opened
+
+
+def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
+    """Writes get revisions in the order in which one thread submits them, and are readable once their futures are
+    resolved. They can't be cancelled, because they may already have been sent."""
+    under_way = [alone.submit(number % 10, number) for number in range(3_000)]
+    assert under_way[-1].cancel() is False
+    assert [future.result(PATIENCE) for future in under_way] == list(range(1, 3_001))
+    assert alone == {number % 10: number for number in range(2_990, 3_000)}
+    alone["after"] = 1
+    assert alone.submit("after", 2).result(PATIENCE) == 3_002
+    assert alone["after"] == 2
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
+    """`close` waits for submitted writes, even if the program never looks at their futures."""
+    opened = ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE, share=share)
+    under_way = [opened.submit(number, number) for number in range(2_000)]
+    opened.close()
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("replidict")]
+    assert {future.exception(PATIENCE) for future in under_way} == {None}
+    with pytest.raises(ClosedError):
+        opened.submit(1, 1)
+    with ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE) as again:
+        assert again.get(1999, linearizable=True) == 1999
+        assert len(again) == 2_000
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
+@pytest.mark.parametrize("share", [False, True])
+def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
+    """A child of `multiprocessing` ends without calling `atexit` functions, but still stores what it has submitted."""
+
+    def work() -> None:
+        d = ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=PATIENCE)
+        for number in range(500):
+            d.submit(number, number)
+
+    child = get_context("fork").Process(target=work)
+    child.start()
+    child.join()
+    with ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=PATIENCE) as d:
+        assert child.exitcode == 0 and len(d) == 500
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
+@pytest.mark.parametrize("share", [False, True])
+def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share: bool) -> None:
+    """A child of `multiprocessing` closes its dicts when its threads have ended, as any other program does. An idle
+    thread of an executor does not keep it from ending."""
+
+    def work() -> None:
+        d = ReplicatedDict[str, int](tmp_path / "d", share=share, timeout=PATIENCE)
+        other = ReplicatedDict[str, int](tmp_path / "other", timeout=PATIENCE)
+
+        def write() -> None:
+            time.sleep(0.5)
+            d["a"] = other["a"] = 1
+            threading.Timer(0.5, lambda: d.set("b", other.set("b", 2))).start()
+
+        executor = ThreadPoolExecutor(1)
+        executor.submit(int).result()
+        idle.append(executor)
+        threading.Thread(target=write).start()
+
+    idle: list[ThreadPoolExecutor] = []  # keeps the executor until the child has ended
+    child = get_context("fork").Process(target=work)
+    child.start()
+    child.join(PATIENCE)
+    assert child.exitcode == 0
+    for name in ("d", "other"):
+        with ReplicatedDict[str, int](tmp_path / name, share=share and name == "d", timeout=PATIENCE) as d:
+            assert [*d] == ["a", "b"]
+
+
+def test_a_callback_may_write_and_wait(alone: Dict) -> None:
+    """A callback may write to the dict and block. Meanwhile the node goes on, but later futures are not resolved
+    yet."""
+    holding, release = threading.Event(), threading.Event()
+    written: list[int] = []
+
+    def write(future: Future[int]) -> None:
+        written.append(alone.set("by a callback", future.result()))
+        holding.set()
+        assert release.wait(PATIENCE)
+
+    with standing_still(alone):
+        alone.submit("a", 1).add_done_callback(write)
+        behind = alone.submit("b", 2)
+    assert holding.wait(PATIENCE)
+    assert written == [3]
+    assert alone.set("meanwhile", 3) == 4
+    assert not behind.done()
+    release.set()
+    assert behind.result(PATIENCE) == 2
+
+
+def test_system_exit_in_a_callback_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """`SystemExit` in a callback is logged, and later futures are still resolved."""
+    with standing_still(alone):
+        alone.submit("a", 1).add_done_callback(lambda _: sys.exit())
+        behind = alone.submit("b", 2)
+    assert behind.result(PATIENCE) == 2
+    wait_until(lambda: "a callback of a future failed" in caplog.text, "it is logged")
+
+
+def test_a_callback_may_close_the_dict(alone: Dict) -> None:
+    """A callback can close the dict: `close` does not wait for that callback."""
+    alone.submit("a", 1).add_done_callback(lambda future: alone.close())
+    wait_until(lambda: alone.status().role == "stopped", "it is closed")
+    with pytest.raises(ClosedError):
+        alone["a"]
+
+
+def test_a_failure_that_nobody_asked_for_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If a write fails and the program never asks its future for the result, the error is logged."""
+    address, nobody = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=0.1) as d:
+        assert d.submit("a", 1).exception() is not None
+        d.submit("b", 2)
+        wait_until(lambda: "nobody asked for its result" in caplog.text, "it is logged")
+        assert caplog.text.count("nobody asked for its result") == 1
+
+
+def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
+    """If several futures fail for the same reason, each has its own exception object."""
+    begun, go_on = threading.Event(), threading.Event()
+
+    def fail() -> None:
+        begun.set()
+        go_on.wait(PATIENCE)
+        raise StorageError("the disk is gone")
+
+    alone._host.node.call(fail)
+    assert begun.wait(PATIENCE)
+    under_way = [alone.submit(number, number) for number in range(5)]
+    go_on.set()
+    failures = [future.exception(PATIENCE) for future in under_way]
+    assert {type(failure) for failure in failures} == {StorageError}
+    assert len({id(failure) for failure in failures}) == 5

@@ -1,0 +1,524 @@
+"""Programs that are interrupted or run in unusual ways: signal handlers, finalizers, a main thread that has ended, a
+changed working directory, frozen time. All calls are answered, and nothing hangs."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError, logging_thread
+from replidict.node import calls as futures
+from replidict.node import reads as multi_key_reads
+from replidict.threads import OwnThread, Workers
+from tests.support.clusters import Dict, free_addresses, host_of, wait_until
+from tests.support.line_interrupts import interrupted
+
+pytestmark = pytest.mark.slow
+
+PATIENCE = 60
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=PATIENCE) as opened:
+        yield opened
+
+
+def run(program: str, *arguments: object, seconds: float = 100) -> str:
+    """Run a program and return its output. If it hangs, the error shows the stacks of all its threads."""
+    begin = f"import faulthandler; faulthandler.dump_traceback_later({seconds - 20}, exit=True)\n"
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-c", begin + program, *map(str, arguments)],
+        capture_output=True, text=True, timeout=seconds,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+INTERRUPTED = {
+    "writes": "d['w'] = 1; d.update(a=1, b=2); d.pop('a'); d.setdefault('a', 3); d.submit('s', 1).result()",
+    "reads": "d['x']; d.get('x', linearizable=True); d.snapshot(); list(d.items()); len(d); d.status(); d.barrier()",
+    "lock": "with d.lock('a') as held: d.set('x', 1, fence=held)",
+    "lock that is taken": "assert not d.lock('taken').acquire(False)",
+    "shared lock": "with d.lock('b', shared=True) as held: held.on_lost(print); held.lost.wait(0); held.check()",
+    "semaphore": "with d.semaphore('c', 9): pass",
+    "lease": "with d.lease() as lease: lease.lost.wait(0); lease.check()",
+    "watch": "with d.watch(snapshot=True) as changes: changes.next()",
+    "transact": "d.transact(lambda t: t.set('y', t.get('y', 0)))",
+    "others": "d.increment('n'); d.expire('n', 9); d.ttl('n'); d.locks(); d.scan(limit=1); taken.locked()",
+}
+
+INTERRUPTING = {
+    "writes": "d['v'] = 1; d.update(c=1, e=2); d.delete('c'); d.submit('t', 1)",
+    "reads": "d['x']; d.get('x', linearizable=True); d.snapshot(); list(d.items()); d.status(); d.members()",
+    "lock": "with d.lock('l', shared=True) as held: held.on_lost(print)",
+    "semaphore": "permits.acquire(); permits.held; permits.release()",
+    "lease": "d.lease().revoke()",
+    "loss": "d.break_lock('l', token=d.locks()[0].token) if d.lock('l').acquire() else None",
+    "others": "d.increment('m'); d.expire('m', 9); d.locks(); d.scan(limit=1); d.watch(snapshot=True).close()",
+}
+
+
+@pytest.mark.parametrize("handler", INTERRUPTING)
+def test_an_interruption_between_any_two_lines(tmp_path: Path, handler: str) -> None:
+    """A signal handler can interrupt a call between any two lines, also in `threading`, and use the dict. Both calls
+    succeed."""
+    program = """
+import sys, threading, replidict
+path, handler, *calls = sys.argv[1:]
+d = replidict.ReplicatedDict(path, options=replidict.Options(durability="process"), timeout=60)
+d["x"] = 1
+taken, permits = d.lock("taken"), d.semaphore("permits", 1000)
+taken.acquire()
+ours, seen = (replidict.__path__[0], threading.__file__), set()
+handle = compile(handler, "handler", "exec")
+def trace(frame, event, _):
+    where = call, frame.f_code.co_filename, frame.f_lineno
+    if event == "line" and where not in seen and where[1].startswith(ours):
+        seen.add(where)
+        exec(handle, dict(globals()))
+    return trace
+for call in calls:
+    exec(call)
+    sys.settrace(trace)
+    try:
+        exec(call)
+    finally:
+        sys.settrace(None)
+taken.release()
+d.close()
+assert len(seen) > 1000, len(seen)
+print("fine")
+"""
+    assert run(program, tmp_path / "d", INTERRUPTING[handler], *INTERRUPTED.values()) == "fine\n"
+
+
+@pytest.mark.parametrize("call", ["d.set('a', 1)", "d.barrier()"])
+def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """If Ctrl-C interrupts a write while there is no leader, the write is not sent later, when there is one. A read is
+    dropped, too."""
+
+    def interrupt(*_: object) -> bool:
+        raise KeyboardInterrupt
+
+    address, nobody = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
+        node = host_of(d).node
+        monkeypatch.setattr(node, "wait", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            eval(call, {"d": d})
+        assert not node.proposals.busy
+        wait_until(lambda: not node.reads.new, "the read is dropped")
+
+
+IN_THE_NODES_THREAD = {
+    "lock": "d.lock('l').acquire()",
+    "release": "with_lock.release()",
+    "revoke": "with_lease.revoke()",
+    "submit": "d.submit('s', 1); d.get('s'); with_lock.held; with_lease.remaining",
+}
+
+
+@pytest.mark.parametrize("finalizer", IN_THE_NODES_THREAD)
+def test_a_finalizer_between_any_two_lines_of_the_nodes_thread(tmp_path: Path, finalizer: str) -> None:
+    """A finalizer can run between any two lines of the node's thread that deal with leases and locks. If it acquires a
+    lock there, that is refused. Releasing a lock or revoking a lease doesn't wait. Nothing hangs."""
+    program = """
+import sys, threading, replidict
+path, finalizer = sys.argv[1], compile(sys.argv[2], "finalizer", "exec")
+seen, locks, leases, errors = set(), [], [], []
+names = ("node/coordination.py", "replidict/threads.py", "api/locks.py")
+def trace(frame, event, _):
+    if not frame.f_code.co_filename.endswith(names):
+        return trace
+    where = frame.f_code.co_filename, frame.f_lineno
+    if event == "line" and where not in seen and locks and leases:
+        seen.add(where)
+        try:
+            exec(finalizer, {"d": d, "with_lock": locks.pop(), "with_lease": leases.pop()})
+        except replidict.ReplidictError as error:
+            errors.append(error)
+    return trace
+threading.settrace(trace)
+d = replidict.ReplicatedDict(path, options=replidict.Options(durability="process"), timeout=60)
+threading.settrace(None)
+for number in range(60):
+    lock = d.lock(f"n{number}", shared=True)
+    assert lock.acquire()
+    leases.append(d.lease()), locks.append(lock)
+    with d.lock("broken") as held:
+        held.on_lost(list)
+for number in range(10):
+    lock = d.lock("broken")
+    lock.acquire()
+    d.break_lock("broken", token=lock.held.token)
+    assert lock.held.lost.wait(60)
+    d.lease().revoke()
+d.close()
+assert len(seen) > 30, seen
+kinds = {type(error) for error in errors}
+assert kinds <= ({replidict.NotCommitted} if "acquire" in sys.argv[2] else {replidict.LockLost}), errors
+print("fine")
+"""
+    assert run(program, tmp_path / "d", IN_THE_NODES_THREAD[finalizer]) == "fine\n"
+
+
+# -- the node's own thread ------------------------------------------------------------------------------------------
+
+
+def in_the_nodes_thread(d: Dict, call: Callable[[], object]) -> object:
+    """Call a function in the node's own thread, and return its result or its `ReplidictError`."""
+
+    def attempt() -> object:
+        try:
+            return call()
+        except ReplidictError as error:
+            return error
+
+    began = time.monotonic()
+    said = d._host.node.call(attempt).result(PATIENCE)
+    assert time.monotonic() - began < 5, "it waited for itself"
+    return said
+
+
+WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
+    "set": (lambda d: d.set("k", 2), NotCommitted),
+    "[]=": (lambda d: d.__setitem__("k", 2), NotCommitted),
+    "update": (lambda d: d.update({"k": 2, "l": 2}), NotCommitted),
+    "pop": (lambda d: d.pop("k"), NotCommitted),
+    "clear": (lambda d: d.clear(), NotCommitted),
+    "get": (lambda d: d.get("k", linearizable=True), ReplidictError),
+    "barrier": (lambda d: d.barrier(), ReplidictError),
+    "wait_ready": (lambda d: d.wait_ready(), ReplidictError),
+    "members": (lambda d: d.members(), ReplidictError),
+    "remove_peer": (lambda d: d.remove_peer("127.0.0.1:9"), NotCommitted),
+    "transfer_leadership": (lambda d: d.transfer_leadership(), NotCommitted),
+    "backup": (lambda d: d.backup("never-made"), ReplidictError),
+    "future": (lambda d: d.submit("s", 1).result(), ReplidictError),
+    "lock": (lambda d: d.lock("l").acquire(), NotCommitted),
+    "lock, not blocking": (lambda d: d.lock("l").acquire(blocking=False), NotCommitted),
+    "with lock": (lambda d: d.lock("l").__enter__(), NotCommitted),
+    "semaphore": (lambda d: d.semaphore("s", 2).acquire(), NotCommitted),
+    "break_lock": (lambda d: d.break_lock("l", token=1), NotCommitted),
+    "lease": (lambda d: d.lease(), NotCommitted),
+    "increment": (lambda d: d.increment("k"), NotCommitted),
+    "expire": (lambda d: d.expire("k", 1), NotCommitted),
+    "transact": (lambda d: d.transact(lambda t: t.__setitem__("k", 2)), NotCommitted),
+    "watch": (lambda d: d.watch().next(), ReplidictError),
+    "watch, for a while": (lambda d: d.watch().next(timeout=20), ReplidictError),
+    "watch with snapshot": (lambda d: d.watch(snapshot=True), ReplidictError),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*was not closed:ResourceWarning")  # the watches whose next() is refused
+def test_the_nodes_own_thread_is_not_kept_waiting(tmp_path: Path) -> None:
+    """In the node's own thread, calls that would wait for a node are refused at once and change nothing. The node goes
+    on."""
+    mine, absent, alone = free_addresses(3)
+    with (
+        ReplicatedDict[Any, Any](tmp_path / "d", address=mine, peers=[absent], timeout=1) as d,
+        ReplicatedDict[Any, Any](tmp_path / "e", address=alone) as e,
+    ):
+        for name, (call, kind) in WAITING.items():
+            for stepped in (d, e):  # also in the thread of another node, because the first may be waiting for that one
+                error = in_the_nodes_thread(stepped, partial(call, d))
+                assert isinstance(error, kind) and "thread of a node" in str(error), name
+        assert dict(d) == {} and not Path("never-made").exists()
+        assert in_the_nodes_thread(d, lambda: d.status().is_leader) is False
+
+
+def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
+    """In the node's own thread, plain reads work, and so does `submit`."""
+    d.update({"k": 1, "l": 2})
+    reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
+    assert in_the_nodes_thread(d, reads) == (1, 2, ["k", "l"], {"k": 1, "l": 2}, None, 2)
+    future = in_the_nodes_thread(d, lambda: d.submit("m", 3))
+    assert isinstance(future, Future) and future.result(PATIENCE) == d.revision
+    assert d["m"] == 3
+
+
+def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(d: Dict) -> None:
+    """The node's own thread can read a page of keys while another thread is sorting them."""
+    d.update({"b": 2, "a": 1})
+    with multi_key_reads._filling:
+        assert in_the_nodes_thread(d, lambda: d.scan()) == [("a", 1), ("b", 2)]
+
+
+# -- logging --------------------------------------------------------------------------------------------------------
+
+
+def test_a_handler_may_interrupt_the_start_of_a_thread(tmp_path: Path) -> None:
+    """A thread that is interrupted in `Thread.start` holds a lock of `threading`. A signal handler there can still
+    write while a client makes the node start a thread, and can close a dict whose node has just failed."""
+    program = """
+import sys, threading
+from replidict import ReplicatedDict, StorageError
+from replidict.client import Client
+from replidict.protocol import client_messages as msg
+from replidict.security import security_for
+
+def fail():
+    raise StorageError("the disk failed")
+
+def ask():
+    asked.set()
+    client.request(lambda number, seconds: msg.GetRequest(number, seconds, b"\\xa1a", False), msg.ValueAnswer)
+
+asked, told = threading.Event(), threading.Event()
+d = ReplicatedDict(sys.argv[1], address=sys.argv[2])
+d.on_stop(lambda error: told.set())
+d["a"] = 1
+client = Client(sys.argv[2], security=security_for(sys.argv[2], None, None, False))
+asking = threading.Thread(target=ask)
+asking.start()
+asked.wait()
+with threading._active_limbo_lock:
+    d.set("b", 1)
+    d._host.node.call(fail).exception()
+    d.close()
+told.wait()
+print("closed")
+"""
+    [address] = free_addresses(1)
+    assert run(program, tmp_path / "d", address) == "closed\n"
+
+
+@contextmanager
+def handled_by(emit: Callable[[logging.LogRecord], None]) -> Iterator[None]:
+    """Handle all log records of the package with this function."""
+    logger, handler = logging.getLogger("replidict"), logging.Handler()
+    handler.emit = emit  # type: ignore[assignment, method-assign]
+    level = logger.level
+    logger.addHandler(handler)
+    logger.setLevel(logging.DEBUG)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+        logger.removeHandler(handler)
+
+
+def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
+    """If a logging handler raises anything, even SystemExit, later records are still handled, and the dict can be
+    closed."""
+    handled: list[str] = []
+
+    def leave(record: logging.LogRecord) -> None:
+        handled.append(record.getMessage())
+        raise SystemExit
+
+    own = logging_thread.Logger("replidict.test")
+    with handled_by(leave), ReplicatedDict[str, int](tmp_path) as d:
+        for text in ("one", "two"):
+            d._host.node.call(partial(own.error, text)).result(PATIENCE)
+        wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
+
+
+def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a handler blocks for so long that records are dropped, the log says how many, even if the dict is closed."""
+    monkeypatch.setattr(logging_thread, "LINES_MAX", 3)
+    let_go, handled = threading.Event(), list[str]()
+
+    def hang(record: logging.LogRecord) -> None:
+        assert let_go.wait(PATIENCE)
+        handled.append(record.getMessage())
+
+    own = logging_thread.Logger("replidict.test")
+    with handled_by(hang):
+        with ReplicatedDict[str, int](tmp_path) as d:
+            for number in range(10):
+                d._host.node.call(partial(own.error, str(number))).result(PATIENCE)
+        let_go.set()
+        wait_until(lambda: "dropped" in "".join(handled), "it is said")
+    assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
+
+
+def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
+    """If Ctrl-C interrupts `start` at any line, `start` can be called again, and the thread's function runs exactly
+    once."""
+    for point in range(100):
+        runs: list[int] = []
+        thread = OwnThread(lambda runs=runs: runs.append(1), "replidict test")  # type: ignore[misc]
+        if not interrupted(point, thread.start):
+            assert point > 5
+            thread.join()
+            return
+        thread.start()
+        assert thread.join(30) and runs == [1], f"after line {point}"
+
+
+def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a job ends its thread, for instance with SystemExit, another thread runs the remaining jobs."""
+    monkeypatch.setattr(threading, "excepthook", lambda failed: None)
+    let_go = threading.Event()
+
+    def leave() -> None:
+        assert let_go.wait(PATIENCE)
+        raise SystemExit
+
+    workers = Workers("replidict test", 1)
+    assert workers.put("first", leave)
+    waiting = workers.submit(int, "7")
+    let_go.set()
+    assert waiting.result(10) == 7 and workers.submit(int, "8").result(10) == 8
+    workers.close()
+    workers.join()
+
+
+def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
+    """While a handler blocks, the node goes on. Its records are handled later, with the original time and thread. So a
+    handler can store log records in the dict."""
+    let_go = threading.Event()
+    kept: dict[str, logging.LogRecord] = {}
+
+    def keep(record: logging.LogRecord) -> None:
+        assert let_go.wait(PATIENCE)
+        d["log", record.getMessage()] = record.levelname
+        kept[record.getMessage()] = record
+
+    with handled_by(keep):
+        own = logging_thread.Logger("replidict.node.local_node")
+        before = time.time()
+        d._host.node.call(lambda: own.info("a line of %s", "the node")).result(PATIENCE)
+        d["k"] = 1
+        after = time.time()
+        let_go.set()
+        logging.getLogger("replidict").warning("a line of the program")
+        wait_until(lambda: "a line of the node" in kept, "it is written")
+    assert d["log", "a line of the node"] == "INFO" and d["log", "a line of the program"] == "WARNING"
+    record = kept["a line of the node"]
+    assert before <= record.created <= after
+    assert (record.threadName, record.funcName) == ("replidict local", "<lambda>")
+    assert Path(record.pathname) == Path(__file__)
+
+
+# -- futures --------------------------------------------------------------------------------------------------------
+
+
+def test_a_callback_may_wait_for_another_future(d: Dict) -> None:
+    """A callback can wait for another future of the same dict."""
+    found: list[int] = []
+    d.submit("a", 1).add_done_callback(lambda _: found.append(d.submit("b", 2).result()))
+    wait_until(lambda: found == [2], "the callback has the result")
+
+
+def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`close` returns even if a callback waits for a lock that the closing thread holds."""
+    monkeypatch.setattr(futures, "CALLBACKS_WITHIN", 0.1)
+    lock = threading.Lock()
+    waiting = threading.Event()
+
+    def wait(_: object) -> None:
+        waiting.set()
+        with lock:
+            pass
+
+    with lock:
+        d.submit("a", 1).add_done_callback(wait)
+        assert waiting.wait(PATIENCE)
+        d.close()
+    assert d._host.futures._thread.join(PATIENCE)
+
+
+# -- the end of the main thread and of the program ------------------------------------------------------------------
+
+
+def test_the_end_of_the_main_thread_stops_nothing(tmp_path: Path) -> None:
+    """After the main thread has ended, other threads can still let a node join with a snapshot, wait for futures and
+    make backups."""
+    program = """
+import sys, threading
+from replidict import Options, ReplicatedDict
+path, a, b = sys.argv[1:]
+d = ReplicatedDict(path + "/a", address=a, options=Options(log_retain=10))
+d.update({n: "x" * 100 for n in range(2000)})
+for n in range(400): d[n] = n
+def work():
+    threading.main_thread().join()
+    e = ReplicatedDict(path + "/b", address=b, join=a, timeout=60)
+    while len(e) < 2000: e.barrier()
+    e["x"] = 1
+    d.submit("y", 1).result()
+    d.backup(path + "/backup")
+    e.close(); d.close()
+    print("fine")
+threading.Thread(target=work).start()
+"""
+    assert run(program, tmp_path, *free_addresses(2)) == "fine\n"
+
+
+def test_functions_at_exit_find_the_dict_open(tmp_path: Path) -> None:
+    """Functions registered with `atexit`, before or after the dict was opened, can still write to it. It is closed
+    after them."""
+    program = """
+import atexit, sys, warnings
+import replidict
+warnings.simplefilter("ignore")
+def save(name): d[name] = 1
+atexit.register(save, "before")
+d = replidict.ReplicatedDict(sys.argv[1])
+atexit.register(save, "after")
+atexit.register(lambda: d.submit("future", 1).result())
+"""
+    run(program, tmp_path / "d")
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        assert set(d) == {"before", "after", "future"}
+
+
+# -- the working directory ------------------------------------------------------------------------------------------
+
+
+def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A dict that was opened with a relative path still works after the program has changed its working directory. That
+    includes sending snapshots and making backups."""
+    monkeypatch.chdir(tmp_path)
+    mine, other = free_addresses(2)
+    with ReplicatedDict[Any, Any]("data", address=mine, options=Options(log_retain=10)) as d:
+        d.update(dict.fromkeys(range(2000), "x" * 100))
+        for number in range(400):
+            d[number] = number
+        (tmp_path / "elsewhere").mkdir()
+        monkeypatch.chdir(tmp_path / "elsewhere")
+        made = d.backup("backup")
+        assert made.path == tmp_path / "elsewhere" / "backup" and made.path.exists()
+        with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=PATIENCE) as e:
+            wait_until(lambda: len(e) == 2000, "it has the snapshot")
+            e["x"] = 1
+        assert str(tmp_path / "data") in repr(d)
+    assert sorted(each.name for each in (tmp_path / "elsewhere").iterdir()) == ["backup"]
+
+
+# -- frozen time ----------------------------------------------------------------------------------------------------
+
+
+def test_frozen_time_freezes_no_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Calls without a majority time out even if the program has frozen `time.monotonic` and `time.time`."""
+    addresses = free_addresses(3)
+    for name in ("monotonic", "time", "perf_counter"):
+        frozen = getattr(time, name)()
+        monkeypatch.setattr(time, name, lambda frozen=frozen: frozen)
+    path = tmp_path / "d"
+    calls: list[Callable[[Dict], object]] = [
+        lambda d: d.set("k", 1),
+        lambda d: d.barrier(),
+        lambda d: d.update({"k": 1}),
+        lambda d: d.submit("k", 1).result(),
+        lambda d: d.remove_peer(addresses[1]),
+        lambda d: d.transfer_leadership(),
+    ]
+    with ReplicatedDict[Any, Any](path, address=addresses[0], peers=addresses[1:], timeout=0.3) as d:
+        for call in calls:
+            with pytest.raises(ReplidictError):
+                call(d)
+        assert d.members()

@@ -1,0 +1,868 @@
+"""How a dict ends: closed, garbage-collected, forked, without a majority or with a failing disk. Nothing ever hangs."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import gc
+import logging
+import os
+import queue
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replidict import (
+    ClosedError,
+    Held,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplicatedDict,
+    ReplidictError,
+    StorageError,
+)
+from replidict.logging_thread import LogWriter
+from replidict.machine.key_map import Overlay
+from replidict.machine.outcomes import Item
+from replidict.node.calls import is_current
+from replidict.protocol.peer_messages import SnapshotPiece
+from replidict.raft.install_snapshot import INCOMING, _Incoming
+from replidict.raft.state import Peer
+from replidict.storage.store import Store
+from replidict.transport import dialing
+from tests.api.test_dict import in_threads
+from tests.conftest import open_descriptors
+from tests.support.clusters import (
+    STEADY,
+    Dict,
+    cluster,
+    free_addresses,
+    host_of,
+    leader_of,
+    open_member,
+    wait_for_leader,
+    wait_until,
+)
+
+OVERRUN = 0.5
+"""How long a call may take beyond its timeout here, in seconds. Other processes may be using the processor. The
+benchmarks measure how little it is on an idle machine."""
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "d") as opened:
+        opened.update({"a": 1, "b": [2]})
+        yield opened
+
+
+READS: dict[str, Callable[[Dict], object]] = {
+    "getitem": lambda d: d["a"],
+    "getitem, absent": lambda d: d["absent"],
+    "get": lambda d: d.get("a"),
+    "get, linearizable": lambda d: d.get("a", linearizable=True),
+    "get, bounded": lambda d: d.get("a", max_staleness=100),
+    "versioned": lambda d: d.versioned("a"),
+    "versioned, linearizable": lambda d: d.versioned("a", linearizable=True),
+    "in": lambda d: "a" in d,
+    "len": len,
+    "bool": bool,
+    "iter": iter,
+    "list": list,
+    "reversed": reversed,
+    "items": lambda d: list(d.items()),
+    "values": lambda d: list(d.values()),
+    "keys": lambda d: list(d.keys()),
+    "in items": lambda d: ("a", 1) in d.items(),
+    "in values": lambda d: 1 in d.values(),
+    "len of a view": lambda d: len(d.values()),
+    "==": lambda d: d == {},
+    "|": lambda d: d | {},
+    "snapshot": lambda d: d.snapshot(),
+    "copy": lambda d: d.copy(),
+    "barrier": lambda d: d.barrier(),
+    "wait_ready": lambda d: d.wait_ready(),
+}
+
+WRITES: dict[str, Callable[[Dict], object]] = {
+    "set": lambda d: d.set("a", 1),
+    "setitem": lambda d: d.__setitem__("a", 1),
+    "delitem": lambda d: d.__delitem__("a"),
+    "add": lambda d: d.add("a", 1),
+    "compare_and_set": lambda d: d.compare_and_set("a", 1, 2),
+    "replace": lambda d: d.replace("a", 1, revision=1),
+    "pop": lambda d: d.pop("a"),
+    "pop with default": lambda d: d.pop("a", None),
+    "popitem": lambda d: d.popitem(),
+    "setdefault": lambda d: d.setdefault("a"),
+    "update": lambda d: d.update(a=1),
+    "set_many": lambda d: d.set_many({"a": 1}, ttl=5),
+    "set_many of nothing": lambda d: d.set_many({}),
+    "delete_many": lambda d: d.delete_many(["a"]),
+    "|=": lambda d: d.__ior__({"a": 1}),
+    "clear": lambda d: d.clear(),
+}
+
+OTHERS: dict[str, Callable[[Dict], object]] = {
+    "submit": lambda d: d.submit("a", 1),
+    "members": lambda d: d.members(),
+    "remove_peer": lambda d: d.remove_peer("127.0.0.1:1"),
+    "transfer_leadership": lambda d: d.transfer_leadership(),
+    "backup": lambda d: d.backup("never made"),
+    "lease": lambda d: d.lease(),
+    "lock": lambda d: d.lock("l").acquire(),
+    "lock, with a timeout": lambda d: d.lock("l").acquire(timeout=60),
+    "lock, without waiting": lambda d: d.lock("l").acquire(blocking=False),
+    "put a job": lambda d: d.queue("jobs/").put(1),
+    "take a job": lambda d: d.queue("jobs/").get(),
+    "take a job, without waiting": lambda d: d.queue("jobs/").get(block=False),
+    "append": lambda d: d.stream("audit/").append(1),
+    "read a stream": lambda d: d.stream("audit/").read(),
+    "transact": lambda d: d.transact(lambda t: t.update(a=1)),
+}
+
+EVERYTHING = READS | WRITES | OTHERS
+
+
+def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
+    """Return the type of the exception that the call raises, or None."""
+    try:
+        call()
+    except Exception as error:  # noqa: BLE001 -- that type is the result
+        return type(error)
+    return None
+
+
+# -- close ----------------------------------------------------------------------------------------------------------
+
+
+def test_after_close_everything_is_a_closed_error(d: Dict) -> None:
+    """After `close`, every operation raises `ClosedError`, which is a `ValueError`, as for files. Each call raises a
+    new exception object, so tracebacks don't grow."""
+
+    def raised(call: Callable[[Dict], object]) -> ClosedError:
+        with pytest.raises(ClosedError) as info:
+            call(d)
+        return info.value
+
+    assert issubclass(ClosedError, ValueError)
+    views = d.items(), d.values(), d.keys()
+    d.close()
+    for name, call in EVERYTHING.items():
+        first, second = raised(call), raised(call)
+        assert first is not second, name
+        assert len(traceback.extract_tb(first.__traceback__)) == len(traceback.extract_tb(second.__traceback__)), name
+    for view in views:
+        with pytest.raises(ClosedError, match="closed"):
+            list(view)
+
+
+def test_status_after_close(d: Dict) -> None:
+    """`status` and `repr` still work on a closed dict, and say that it is closed."""
+    assert "2 keys" in repr(d)
+    before = d.status()
+    assert (before.role, before.is_leader, before.keys) == ("leader", True, 2)
+    d.close()
+    status = d.status()
+    assert (status.role, status.is_leader, status.leader) == ("stopped", False, None)
+    assert (status.node_id, status.revision) == (before.node_id, before.revision)
+    assert "closed" in repr(d)
+
+
+def test_close_from_many_threads(tmp_path: Path) -> None:
+    """Several threads can call `close` at once. Each call returns when the directory is free."""
+    for _ in range(5):
+        d = ReplicatedDict[Any, Any](tmp_path / "d")
+
+        def close(d: Dict = d) -> None:
+            d.close()
+            assert d.status().role == "stopped"
+
+        in_threads(*[close] * 8)
+        ReplicatedDict[Any, Any](tmp_path / "d").close()
+
+
+def test_close_inside_a_with_block_that_raises(tmp_path: Path) -> None:
+    """If a `with` block raises, the dict is closed, and earlier writes are kept."""
+    with pytest.raises(ZeroDivisionError), ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        d["a"] = 1
+        raise ZeroDivisionError
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        assert d == {"a": 1}
+
+
+def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`close` does not close the pipe while another thread is about to write to it: the descriptor's number could
+    belong to another file by then."""
+    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    closing = threading.Thread(target=d.close)
+    real_write = os.write
+    seen: list[bool] = []
+
+    def write(descriptor: int, data: bytes) -> int:
+        if threading.current_thread() is threading.main_thread() and not seen:
+            closing.start()
+            closing.join(0.1)  # if `close` doesn't wait for this thread, it closes the pipe now
+            seen.append(raised_by(lambda: os.fstat(descriptor)) is None)
+        return real_write(descriptor, data)
+
+    monkeypatch.setattr(os, "write", write)
+    waker = host_of(d)._waker
+    waker.sleeping = True
+    try:
+        waker.wake()
+    finally:
+        monkeypatch.undo()
+        closing.join(30)
+    assert seen == [True]
+    waker.sleeping = True
+    waker.wake()  # after `close`, this writes nothing and raises nothing
+
+
+@pytest.mark.parametrize("left", [0, 1], ids=["none", "one"])
+def test_no_thread_to_run_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int) -> None:
+    """If the system can't start another thread, opening a dict fails at once and leaves nothing behind. It can be tried
+    again."""
+    (address,) = free_addresses(1)
+    real_start = threading.Thread.start
+    started: list[str] = []
+
+    def start(thread: threading.Thread) -> None:
+        if len(started) == left:
+            raise RuntimeError("can't start new thread")
+        started.append(thread.name)
+        real_start(thread)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(threading.Thread, "start", start)
+        with pytest.raises(RuntimeError, match="can't start new thread"):
+            ReplicatedDict[Any, Any](tmp_path / "d", address=address)
+    assert len(started) == left
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address) as again:
+        again["a"] = 1
+
+
+def test_no_thread_to_look_up_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the system can't start a thread to look up a peer's name, the node goes on and tries again."""
+    address, nobody = free_addresses(2)
+    refuse = Mock(side_effect=RuntimeError("can't start new thread"))
+    monkeypatch.setattr(dialing, "look_up", Mock(side_effect=ReplidictError("an unknown name")))
+    d: Dict = ReplicatedDict(tmp_path / "d", address=address, peers=[nobody, "a.invalid:1"], secret="s" * 32)
+    with d, monkeypatch.context() as patched:
+        patched.setattr(_thread, "start_new_thread", refuse)
+        wait_until(lambda: refuse.call_count >= 2 or d.status().role == "stopped", "the name is looked up again")
+        assert d.status().role != "stopped"
+
+
+# -- not closed by the program --------------------------------------------------------------------------------------
+
+
+def held(d: Dict) -> Held:
+    lock = d.lock("x")
+    assert lock.acquire()
+    assert lock.held is not None
+    return lock.held
+
+
+IN_USE: dict[str, tuple[Callable[[Dict], Any], Callable[[Any], object]]] = {
+    "dict": (lambda d: d, lambda d: d.set("a", 1)),
+    "watch": (lambda d: d.watch(), lambda watch: watch.next(timeout=0) is None),
+    "lock": (lambda d: d.lock("x"), lambda lock: lock.acquire()),
+    "semaphore": (lambda d: d.semaphore("x", 1), lambda semaphore: semaphore.acquire()),
+    "held lock": (held, lambda held: held.check() is None),
+    "lease": (lambda d: d.lease(), lambda lease: lease.check() is None),
+    "lock for coroutines": (lambda d: d.aio.lock("x"), lambda lock: asyncio.run(lock.acquire())),
+}
+"""Objects that a program gets from a dict, each with a call that works only while the dict is open."""
+
+
+@pytest.mark.parametrize("name", IN_USE)
+def test_what_is_in_use_keeps_its_dict_open(tmp_path: Path, name: str) -> None:
+    """A dict that the program doesn't close stays open while anything refers to it, even if that is only a watch, a
+    lock or a lease. Then it is closed, with a `ResourceWarning` that names its directory."""
+    get, works = IN_USE[name]
+    used = [get(ReplicatedDict[Any, Any](tmp_path / "d"))]
+    gc.collect()
+    assert works(used[0])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        used.clear()
+        gc.collect()
+    assert any(f"a ReplicatedDict in '{tmp_path / 'd'}' was not closed" in str(each.message) for each in caught)
+    ReplicatedDict(tmp_path / "d").close()
+
+
+def test_what_has_ended_keeps_no_dict_open(tmp_path: Path) -> None:
+    """A closed watch, a revoked lease, a stopped candidate and a released lock don't keep their dict open."""
+    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    with d.lock("x") as released:
+        used: list[Any] = [d.watch(), d.lease(), d.run_as_leader("y", lambda held: held.lost.wait())]
+    for each, how in zip(used, ("close", "revoke", "stop"), strict=True):
+        getattr(each, how)()
+    with pytest.warns(ResourceWarning, match="a ReplicatedDict in"):
+        del d
+    assert released.name == "x"
+
+
+def test_a_future_and_a_candidate_keep_their_dict_open(tmp_path: Path) -> None:
+    """A pending write, and the work of a leader, are finished even if nothing else refers to the dict. Then the dict is
+    closed, and its directory can be opened again at once."""
+    led = threading.Event()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", ResourceWarning)
+        for number in range(5):
+            ReplicatedDict[Any, Any](tmp_path / "d").submit(number, "written").result()
+        ReplicatedDict[Any, Any](tmp_path / "d").run_as_leader("x", lambda held: led.set())
+        gc.collect()
+        assert led.wait(60)
+        wait_until(lambda: not any("candidate" in each.name for each in threading.enumerate()), "the work is done")
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        assert d == dict.fromkeys(range(5), "written")
+
+
+def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
+    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    d["a"] = 1
+    node, thread = host_of(d).node, host_of(d)._ticker
+    cycle: list[Any] = [d]
+    cycle.append(cycle)
+    gc.disable()
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            del d, cycle
+            node.call(gc.collect)
+            assert thread.join(30)
+    finally:
+        gc.enable()
+    assert [each.category for each in caught] == [ResourceWarning]
+    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        assert d == {"a": 1}
+
+
+_FORGET = """
+import sys
+from replidict import ReplicatedDict
+path, *addresses = sys.argv[1:]
+d = ReplicatedDict(path, address=addresses[0] if addresses else None, peers=addresses[1:])
+if not addresses[1:]:
+    d["a"] = 1
+print("written", flush=True)
+"""
+
+
+def run(script: str, *arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Run a script, which must end within a minute."""
+    return subprocess.run(
+        [sys.executable, *options.pop("flags", []), "-c", script, *arguments],
+        capture_output=True, text=True, timeout=60, check=False, **options,
+    )  # fmt: skip
+
+
+@pytest.mark.parametrize("addresses", [0, 3])
+def test_interpreter_exits_when_forgotten(tmp_path: Path, addresses: int) -> None:
+    """If the program does not call `close`, the interpreter still exits, with a warning. That is also true if no peer
+    is running."""
+    ended = run(_FORGET, str(tmp_path / "d"), *free_addresses(addresses), flags=["-W", "always"])
+    assert (ended.returncode, ended.stdout) == (0, "written\n")
+    assert "ResourceWarning" in ended.stderr and "not closed" in ended.stderr
+    assert "Traceback" not in ended.stderr
+
+
+def test_forgotten_with_warnings_as_errors(tmp_path: Path) -> None:
+    """If warnings are errors, a dict that the program forgot to close is closed anyway, and its directory can be opened
+    again."""
+    script = """
+import gc, sys
+from replidict import ReplicatedDict
+d = ReplicatedDict(sys.argv[1])
+del d
+gc.collect()
+with ReplicatedDict(sys.argv[1]) as d:
+    d["a"] = 1
+print("opened again", flush=True)
+"""
+    ended = run(script, str(tmp_path / "d"), flags=["-W", "error"])
+    assert (ended.returncode, ended.stdout) == (0, "opened again\n")
+    assert "ResourceWarning" in ended.stderr
+
+
+@pytest.mark.parametrize("end", ["", "atexit.register(d.close)"])
+@pytest.mark.parametrize("share", [False, True])
+def test_waiting_daemon_threads_end_silently(tmp_path: Path, end: str, share: bool) -> None:
+    """When the program ends, daemon threads that wait for a dict print no traceback. Other exceptions in them are still
+    shown."""
+    script = f"""
+import atexit, sys, threading, time
+threads = []
+atexit.register(lambda: [thread.join(9) for thread in threads])  # the last to be called: so each has its time to speak
+from replidict import ReplicatedDict
+d = ReplicatedDict(sys.argv[1], share={share})
+{end}
+lock = d.lock("x")
+lock.acquire()
+stepped = threading.Event()
+def follow():
+    for change in d.watch():
+        stepped.set()
+def write():
+    while True:
+        d["a"] = 1
+def fail():
+    try:
+        d.watch("nothing").next()
+    finally:
+        raise ValueError("my own")
+for waits in (follow, d.watch("nothing").next, d.lock("x").acquire, d.lock("x").__enter__, write, fail):
+    threads.append(threading.Thread(target=waits, daemon=True))
+    threads[-1].start()
+stepped.wait()
+"""
+    ended = run(script, str(tmp_path / "d"))
+    assert (ended.returncode, ended.stderr.count("ValueError: my own")) == (0, 1)
+    assert ended.stderr.count("Exception in thread") == 1
+
+
+# -- gevent -----------------------------------------------------------------------------------------------------------
+
+
+def test_gevent_patched_first(tmp_path: Path) -> None:
+    """A dict works in greenlets, and its directory can be opened again as soon as `close` returns."""
+    script = """
+from gevent import monkey; monkey.patch_all()
+import gevent, sys
+from replidict import ReplicatedDict
+for time, share in enumerate((False, False, True, True), 1):
+    with ReplicatedDict(sys.argv[1], share=share) as d:
+        gevent.joinall([gevent.spawn(d.increment, "n") for _ in range(10)], raise_error=True)
+        assert d["n"] == 10 * time
+print("fine")
+"""
+    ended = run(script, str(tmp_path / "d"))
+    assert (ended.returncode, ended.stdout) == (0, "fine\n"), ended.stderr
+
+
+def test_gevent_patched_late(tmp_path: Path) -> None:
+    """If gevent patches the standard library after replidict was imported, open dicts still work. Opening another one
+    fails, and the error says to patch first."""
+    script = """
+import sys
+from replidict import ReplicatedDict, ReplidictError
+with ReplicatedDict(sys.argv[1]) as d:
+    d["a"] = 1
+    from gevent import monkey; monkey.patch_all()
+    d["a"] = 2
+    print(d.get("a", linearizable=True), flush=True)
+for share in (False, True):
+    try:
+        ReplicatedDict(sys.argv[1], share=share)["a"] = 3
+    except ReplidictError as error:
+        print("patch first" in str(error))
+"""
+    assert run(script, str(tmp_path / "d")).stdout == "2\nTrue\nTrue\n"
+
+
+# -- fork -----------------------------------------------------------------------------------------------------------
+
+
+def in_child(work: Callable[[], object]) -> str:
+    """Call a function in a forked child, and return the `repr` of its result or its exception."""
+    result, told = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            signal.alarm(20)  # kills the child if it hangs
+            try:
+                said = repr(work())
+            except BaseException as error:  # noqa: BLE001 -- reported to the parent
+                said = f"raised {error!r}"
+            os.write(told, said.encode())
+        finally:
+            os._exit(0)
+    os.close(told)
+    with os.fdopen(result) as pipe:
+        if not select.select([pipe], [], [], 60)[0]:  # the child hangs, and has not even set its alarm
+            os.kill(pid, signal.SIGKILL)
+        said = pipe.read()
+    assert os.waitpid(pid, 0)[1] == 0
+    return said
+
+
+def test_fork_child_gets_closed_error(d: Dict) -> None:
+    """In a forked child, every operation raises `ClosedError`, `close` does nothing, and `status` and `repr` work. That
+    is also true if the parent was applying an update when it forked."""
+
+    def work() -> object:
+        kinds = {raised_by(lambda call=call: call(d)) for call in EVERYTHING.values()}  # type: ignore[misc]
+        d.close()
+        d.close()
+        return kinds == {ClosedError}, d.status().address, "closed" in repr(d)
+
+    machine = host_of(d).node.machine
+    machine.readable = Overlay(machine.items, {"a": Item(b"", b"", 1, 1)})
+    said = in_child(work)
+    machine.readable = machine.items
+    assert said == repr((True, None, True)) and d["a"] == 1
+
+
+def test_a_future_of_the_parent(tmp_path: Path) -> None:
+    """A forked child can't learn whether a write of its parent was applied, so the future raises `OutcomeUnknown` at
+    once."""
+    address, nobody = free_addresses(2)
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
+        future = d.submit("a", 1)
+        assert in_child(lambda: raised_by(future.result)) == repr(OutcomeUnknown)
+
+
+def test_fork_and_ordinary_exit(tmp_path: Path) -> None:
+    """A child that exits normally, and so runs everything that is registered for exit, disturbs neither its parent nor
+    the file."""
+    script = """
+import os, sys
+from replidict import ReplicatedDict
+with ReplicatedDict(sys.argv[1]) as d:
+    d["a"] = 1
+    sys.stdout.flush()
+    child = os.fork()
+    if child == 0:
+        sys.exit(7)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
+    d["b"] = 2
+with ReplicatedDict(sys.argv[1]) as d:
+    print(dict(d))
+"""
+    ended = run(script, str(tmp_path / "d"), flags=["-W", "ignore::DeprecationWarning"])  # it warns about `fork`
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "{'a': 1, 'b': 2}\n", "")
+
+
+def test_fork_child_opens_its_own(d: Dict, tmp_path: Path) -> None:
+    """A child can open its own dict."""
+
+    def work() -> object:
+        with ReplicatedDict[Any, Any](tmp_path / "own") as own:
+            own["a"] = "child's"
+            return own["a"]
+
+    assert in_child(work) == repr("child's")
+    assert d["a"] == 1
+
+
+def sockets() -> set[str]:
+    return {path for _, path in open_descriptors() if path.startswith("socket:")}
+
+
+def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
+    """A fork closes no connection, changes no leader and adds no log entry. The child keeps neither ports nor
+    connections."""
+    before = sockets()
+    with cluster(tmp_path, options=STEADY) as nodes:
+        leader = leader_of(nodes)
+        term = leader.status().term
+        wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")
+        connections = [[peer.connections for peer in host_of(node).node.engine.peers.values()] for node in nodes]
+        for number in range(3):
+            said = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
+            assert said == repr((set(), [None] * 3))
+            for node in nodes:
+                node[number] = number
+        assert leader.status().is_leader and leader.status().term == term
+        assert connections == [[peer.connections for peer in host_of(n).node.engine.peers.values()] for n in nodes]
+
+
+def test_fork_while_others_write(d: Dict) -> None:
+    """If a process forks while its threads are writing, they go on writing, and the child does not hang."""
+    stop = threading.Event()
+    written: list[Any] = []
+    both_closed = repr([ClosedError] * 2)
+
+    def write(name: int) -> None:
+        number = 0
+        while not stop.is_set():
+            number += 1
+            d.update({(name, number): number, (name, -number): number})
+            written.append((name, number))
+
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(write, name) for name in range(4)]
+        try:
+            for _ in range(5):
+                before = len(written)
+                assert in_child(lambda: [raised_by(lambda: len(d)), raised_by(lambda: d.set("x", 1))]) == both_closed
+                wait_until(lambda before=before: len(written) > before + 10, "the parent writes on")  # type: ignore[misc]
+        finally:
+            stop.set()
+    assert [writer.result() for writer in writers] == [None] * 4
+    assert set(written) <= set(d) and "x" not in d
+
+
+# -- no majority ----------------------------------------------------------------------------------------------------
+
+
+def _without_quorum(root: Path, **arguments: Any) -> Dict:
+    """Open a node whose peers are not running."""
+    return open_member(root, free_addresses(3), 0, **arguments)
+
+
+@contextmanager
+def times_out(error: type[Exception], seconds: float) -> Iterator[None]:
+    """Check that the block raises this error after `seconds`."""
+    began = time.monotonic()
+    with pytest.raises(error) as raised:
+        yield
+    assert raised.type is error and seconds <= time.monotonic() - began < seconds + OVERRUN
+
+
+def test_without_quorum_nothing_was_sent(tmp_path: Path) -> None:
+    """Without a majority, writes raise `NotCommitted` and linearizable reads raise `ReadTimeout`, each within its
+    timeout (promise 3)."""
+    with _without_quorum(tmp_path, timeout=0.15) as lone:
+        for call in WRITES.values():
+            with times_out(NotCommitted, 0.15):
+                call(lone)
+        for name in ("get, linearizable", "versioned, linearizable", "barrier", "get, bounded"):
+            with times_out(ReadTimeout, 0.15):
+                READS[name](lone)
+        assert lone.wait_ready(0.1) is False
+        assert (lone.get("a"), "a" in lone, len(lone), lone.snapshot()) == (None, False, 0, {})  # from its own copy
+        assert lone.status().leader is None
+
+
+def test_a_timeout_of_its_own(tmp_path: Path) -> None:
+    """The `timeout=` of a call overrides that of the dict. With 0, the call does not wait."""
+    with _without_quorum(tmp_path, timeout=300) as lone:
+        for timeout in (0, 0.1):
+            for write in (partial(lone.set, "a", 1), partial(lone.pop, "a", None), partial(lone.clear)):
+                with times_out(NotCommitted, timeout):
+                    write(timeout=timeout)
+            for read in (partial(lone.barrier), partial(lone.get, "a", linearizable=True)):
+                with times_out(ReadTimeout, timeout):
+                    read(timeout=timeout)
+
+
+def test_timeout_zero_where_all_is_well(d: Dict) -> None:
+    """A write with `timeout=0` may or may not be applied. If it returns, it was; if it raises `NotCommitted`, it never
+    will be."""
+    for number in range(20):
+        error = raised_by(partial(d.set, ("zero", number), 1, timeout=0))
+        d.barrier()
+        assert error in (None if ("zero", number) in d else NotCommitted, OutcomeUnknown)
+
+
+def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
+    """If the majority is lost after a write was sent, the write raises `OutcomeUnknown`, because it may still be
+    committed. It does so within its timeout, or when its node is closed (promise 3)."""
+    with cluster(tmp_path) as nodes:
+        leader = leader_of(nodes)
+        leader["a"] = 1
+        wait_for_leader([leader])  # from now on it leads, although it will be alone
+        for node in nodes:
+            if node is not leader:
+                node.close()
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(raised_by, partial(leader.set, "w", 1, timeout=60))
+            wait_until(lambda: len(host_of(leader).node.proposals._in_flight) == 1, "it is sent")
+            with times_out(OutcomeUnknown, 0.3):
+                leader.set("b", 2, timeout=0.3)
+            with times_out(ReadTimeout, 0.3):
+                leader.get("a", linearizable=True, timeout=0.3)
+            leader.close()
+            assert waiting.result(30) is OutcomeUnknown
+
+
+@pytest.mark.parametrize("face", ["threads", "coroutines", "cancelled", "interrupted"])
+def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
+    tmp_path: Path, face: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the caller of a write has given up, a linearizable read of the same process waits until the write is applied,
+    or never will be. Here, the disk hangs after the write was sent."""
+    hangs, goes_on = threading.Event(), threading.Event()
+    commit = Store.commit
+
+    def hang(store: Store, commit_index: int = 0) -> None:
+        if store.pending:
+            hangs.set()
+            goes_on.wait(20)
+        commit(store, commit_index)
+
+    async def cancelled(d: Dict) -> None:
+        task = asyncio.ensure_future(d.aio.set("paid", 1))
+        await asyncio.to_thread(hangs.wait, 60)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    def interrupted(*_: object) -> bool:
+        hangs.wait(60)
+        raise KeyboardInterrupt
+
+    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=60) as d, ThreadPoolExecutor(1) as pool:
+        d["other"] = 1
+        monkeypatch.setattr(Store, "commit", hang)
+        if face == "cancelled":
+            asyncio.run(cancelled(d))
+        elif face == "interrupted":
+            with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+                patch.setattr(d._host.node, "wait", interrupted)
+                d["paid"] = 1
+        else:
+            with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
+                d.set("paid", 1, timeout=0.2)
+        with pytest.raises(ReadTimeout):
+            d.get("paid", linearizable=True, timeout=0.1)
+        if face == "threads":
+            found = pool.submit(d.get, "paid", linearizable=True)
+        else:
+            found = pool.submit(lambda: asyncio.run(d.aio.get("paid", linearizable=True)))
+        goes_on.set()
+        assert found.result() == 1
+        assert is_current(d._host.node), "later reads wait for nothing"
+
+
+# -- crashes and disks ----------------------------------------------------------------------------------------------
+
+
+def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node whose disk fails acknowledges nothing more, and its errors say why. The others go on without it (promise
+    8)."""
+    with cluster(tmp_path) as nodes:
+        leader = leader_of(nodes)
+        leader["a"] = 1
+        monkeypatch.setattr(host_of(leader).node.store, "commit", Mock(side_effect=StorageError("the disk is gone")))
+        with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
+            leader["b"] = 2  # other nodes may have the entry (promise 3)
+        wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
+        with pytest.raises(StorageError, match=r"^the disk is gone"):
+            leader["b"] = 3
+        others = [node for node in nodes if node is not leader]
+        assert leader_of(others) is not leader
+        others[0]["c"] = 3
+        assert others[1].get("c", linearizable=True) == 3
+
+
+def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """When a node stops by itself, each callback of `on_stop` is called once with the reason, after the directory is
+    free. Callbacks that are added later are called at once."""
+    told: queue.Queue[Any] = queue.Queue()
+    d = ReplicatedDict[str, int](tmp_path / "d")
+    d.wait_ready(30)
+
+    def reopen(error: ReplidictError) -> None:
+        d.close()
+        with ReplicatedDict[str, int](tmp_path / "d") as again:
+            again["reopened"] = 1
+        told.put((error, threading.current_thread()))
+
+    d.on_stop(Mock(side_effect=ZeroDivisionError))
+    d.on_stop(reopen)
+    failing = StorageError("the disk is gone")
+    with pytest.raises(StorageError):
+        host_of(d).node.call(Mock(side_effect=failing)).result(30)
+    error, thread = told.get(timeout=30)
+    assert error is failing and thread is not threading.current_thread()
+    d.on_stop(told.put)
+    assert told.get(timeout=30) is failing
+    assert told.empty()
+    assert [record for record in caplog.records if "on_stop" in record.getMessage() and record.exc_info]
+
+
+def test_on_stop_is_not_called_by_close(tmp_path: Path) -> None:
+    """`on_stop` callbacks are not called if the program closes the dict itself."""
+    told: list[ReplidictError] = []
+    d = ReplicatedDict[str, int](tmp_path)
+    d.on_stop(told.append)
+    d.close()
+    d.on_stop(told.append)
+    assert not [each for each in threading.enumerate() if each.name.startswith("on_stop")] and told == []
+
+
+def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If `close` can't remove an incomplete snapshot, because the disk is full, it logs that, returns, and frees the
+    directory."""
+    d: Dict = ReplicatedDict(tmp_path)
+    d["key"] = "value"
+    snapshots = host_of(d).node.engine.snapshots
+    incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
+    incoming.file.close()
+    incoming.file = open("/dev/full", "wb")  # type: ignore[assignment]  # noqa: SIM115
+    incoming.file.write(b"what does not fit")
+    snapshots._incoming = incoming
+    closing = threading.Thread(target=d.close, daemon=True)
+    closing.start()
+    closing.join(60)
+    assert not closing.is_alive(), "close() hangs"
+    assert "could not remove a snapshot" in caplog.text
+    with ReplicatedDict[Any, Any](tmp_path) as again:
+        assert again == {"key": "value"}
+    assert not (tmp_path / INCOMING).exists()
+
+
+def test_a_full_disk_shows_where_a_snapshot_is_written(tmp_path: Path) -> None:
+    """If the disk is full, writing an incoming snapshot fails at once, not only when the file is closed."""
+    (tmp_path / "full").symlink_to("/dev/full")
+    incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / "full")
+    with pytest.raises(OSError, match="No space left"):
+        incoming.take(b"what does not fit")
+    incoming.file.close()
+
+
+def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Calls that wait for a majority raise `ClosedError` as soon as `close` is called, even if `close` itself has to
+    wait, here for a name lookup that hangs."""
+    hanging, asked = threading.Event(), threading.Event()
+    real = socket.getaddrinfo
+
+    def lookup(host: str, port: int, **how: Any) -> Any:
+        if host.endswith(".test") and not how["flags"] & socket.AI_NUMERICHOST:
+            asked.set()
+            assert hanging.wait(120)
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return real(host, port, **how)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+    monkeypatch.setattr(dialing, "LOOKUP_JOIN", 120.0)
+    own = free_addresses(1)[0].replace("127.0.0.1", "localhost")
+    d: Dict = ReplicatedDict(tmp_path, address=own, peers=["a.test:7000"], secret="a secret of this test", timeout=120)
+    assert asked.wait(30)
+    told: queue.Queue[type[BaseException] | None] = queue.Queue()
+    for call in (WRITES["set"], WRITES["popitem"], READS["barrier"], READS["get, linearizable"]):
+        threading.Thread(target=lambda call=call: told.put(raised_by(partial(call, d)))).start()
+    wait_until(lambda: len(host_of(d).node.proposals._queue) == 2, "the writes wait")
+    closing = threading.Thread(target=d.close)
+    closing.start()
+    try:
+        assert [told.get(timeout=30) for _ in range(4)] == [ClosedError] * 4
+    finally:
+        hanging.set()
+        closing.join()
+
+
+def test_no_thread_outlives_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`close` waits for the thread that writes the log, even if that is slow to exit after its last line."""
+    run = LogWriter._run
+
+    def slow(self: LogWriter) -> None:
+        run(self)
+        time.sleep(0.1)
+
+    monkeypatch.setattr(LogWriter, "_run", slow)
+    before = set(threading.enumerate())
+    ReplicatedDict(tmp_path).close()
+    assert set(threading.enumerate()) <= before

@@ -1,0 +1,533 @@
+"""Locks, semaphores and leader election on real nodes: there is one holder at a time, and it learns if it loses the
+lock (promise 12)."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import signal
+import sys
+import threading
+import time
+from _thread import interrupt_main
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import (
+    ClosedError,
+    Held,
+    Leadership,
+    LockLost,
+    LockTimeout,
+    NotCommitted,
+    Options,
+    ReplicatedDict,
+    Transaction,
+)
+from replidict.api.coordination import next_pause
+from replidict.api.locks import give_back
+from replidict.node import coordination
+from replidict.testing import Cluster
+from tests.server.test_share_cluster import standing_still
+from tests.support.clusters import Dict, cluster, node_of, wait_until
+from tests.support.line_interrupts import interrupted
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
+    with cluster(tmp_path_factory.mktemp("cluster")) as nodes:
+        for node in nodes:
+            node.submit("thread", 0).result()  # so that the thread for futures exists from the start
+        yield nodes
+
+
+@pytest.fixture(scope="module")
+def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("alone") / "n") as opened:
+        yield opened
+
+
+def waiters(d: Dict, name: str) -> int:
+    return max((each.waiters for each in d.locks() if each.name == name), default=0)
+
+
+def test_ctrl_c_at_any_line_leaves_no_lock_behind(tmp_path: Path) -> None:
+    """If Ctrl-C interrupts a program at any line of acquiring or releasing a lock, nobody holds the lock afterwards.
+    The lease is still in use for another lock."""
+    with ReplicatedDict[str, int](tmp_path, options=Options(durability="process")) as d, d.lock("another"):
+
+        def work() -> None:
+            with d.lock("report"):
+                pass
+
+        points = 0
+        while interrupted(points, work):
+            wait_until(lambda: [each.name for each in d.locks()] == ["another"], f"it is free, after line {points}")
+            points += 1
+        assert points > 50
+
+
+def test_the_event_of_a_loss_can_not_be_sent_elsewhere(d: Dict) -> None:
+    """A copy of `held.lost` in another process would never be set."""
+    with d.lock("report") as held, pytest.raises(TypeError, match="another process"):
+        pickle.dumps(held.lost)
+
+
+def test_two_releases_of_one_grant(d: Dict) -> None:
+    """If a lock is released twice, at the same time or one after the other, or by a signal handler at any line of the
+    first release, each release succeeds."""
+    point, reached = 0, True
+    while reached:
+        lock = d.lock("report")
+        lock.acquire()
+        held = lock.held
+        assert held is not None
+        reached = interrupted(point, partial(give_back, held, 10), partial(give_back, held, 10))
+        assert d.locks() == ()
+        give_back(held, 10)
+        point += 1
+    assert point > 10
+
+
+def test_first_come_first_served(nodes: list[Dict]) -> None:
+    """Waiters get the lock in the order in which they asked, whichever node they use. Each time, one command hands it
+    over."""
+    order: list[int] = []
+    first = nodes[0].lock("line")
+    assert first.acquire()
+
+    def wait(number: int) -> None:
+        with nodes[number % 3].lock("line"):
+            order.append(number)
+
+    threads = [threading.Thread(target=wait, args=(number,)) for number in range(9)]
+    for number, thread in enumerate(threads):
+        thread.start()
+        wait_until(lambda n=number: waiters(nodes[0], "line") == n + 1, "it is in line")  # type: ignore[misc]
+    before = nodes[0].status().applied_index
+    first.release()
+    for thread in threads:
+        thread.join()
+    assert order == list(range(9))
+    nodes[0].barrier()
+    assert nodes[0].status().applied_index - before <= 10 + 2  # ten releases: no waiter had to ask again
+
+
+def test_locks_lists_the_holder(d: Dict) -> None:
+    """`locks` lists each lock with its name, holder, info, token, time and waiters. `locked`, `held` and `repr` agree
+    with it."""
+    lock = d.lock("face", info="nightly")
+    assert not lock.locked()
+    assert lock.held is None
+    begun = time.time()
+    with lock as held:
+        assert lock.locked()
+        assert d.lock("face").locked()
+        assert lock.held is held
+        (info,) = d.locks()
+        assert (info.name, info.info, info.token, info.waiters) == ("face", "nightly", held.token, 0)
+        assert "process" in info.holder
+        assert abs(info.since - begun) < 60
+        assert str(held.token) in repr(held)
+        assert d.status().locks == 1
+    assert d.locks() == ()
+    with pytest.raises(LockLost, match="released"):
+        held.check()
+
+
+def test_with_never_enters_without_the_lock(tmp_path: Path) -> None:
+    """If `with` can't acquire the lock within the dict's timeout, it raises `LockTimeout`, which names the holder. The
+    request is withdrawn."""
+    with ReplicatedDict[str, int](tmp_path / "n", timeout=0.3) as d, d.lock("x", info="backup of the night"):
+        with pytest.raises(LockTimeout, match=r"\(this process\) backup of the night\. Try again, or wait longer"):
+            d.lock("x").__enter__()
+        wait_until(lambda: waiters(d, "x") == 0, "it left the line")
+    assert issubclass(LockTimeout, TimeoutError)
+
+
+def test_without_a_majority_nobody_gets_or_gives_back_a_lock(caplog: pytest.LogCaptureFixture) -> None:
+    """A node without a leader doesn't know who holds a lock now, so `LockTimeout` names nobody. If a release has not
+    been applied when `release` returns, that is logged, and it is applied once there is a majority."""
+    with Cluster(3, timeout=0.5) as nodes, nodes[0].lock("x"):
+        mine = nodes[2].lock("mine", ttl=600)
+        assert mine.acquire(timeout=60)
+        nodes.partition({0, 1}, {2})
+        assert not nodes[2].lock("x").acquire(blocking=False)
+        with pytest.raises(LockTimeout, match="no majority"):
+            nodes[2].lock("x").__enter__()
+        mine.release()
+        assert "the lock 'mine' is not released yet" in caplog.text
+        nodes.heal()
+        assert nodes[0].lock("mine").acquire(timeout=60)
+
+
+def test_a_fence_of_another_dict_is_refused(d: Dict, tmp_path: Path) -> None:
+    """A lock of another dict is refused as `fence=`, because it could have the same name and token as one of this
+    dict."""
+    with ReplicatedDict[str, int](tmp_path / "n") as other, other.lock("x") as held:
+        with pytest.raises(ValueError, match="this lock belongs to another dict"):
+            d.set("a", 1, fence=held)
+        with pytest.raises(ValueError, match="another dict"), d.transaction(fence=held):
+            pass
+    assert "a" not in d
+
+
+def test_only_the_object_that_acquired_a_lock_releases_it(d: Dict) -> None:
+    """`release` on another object with the same name raises an error that says why, and the lock is still held."""
+    with d.lock("x") as held, d.semaphore("s", 3) as permit:
+        with pytest.raises(RuntimeError, match=r"'x' is not held by this object: .* d.locks\(\)"):
+            d.lock("x").release()
+        semaphore = d.semaphore("s", 3)
+        assert semaphore.acquire()
+        with pytest.raises(ValueError, match="'s' is held 1 times by this object, and not 2"):
+            semaphore.release(2)
+        semaphore.release()
+        held.check()
+        permit.check()
+
+
+def test_a_lock_whose_object_was_not_kept_is_released_and_says_so(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """If a program calls `d.lock(...).acquire()` without keeping the object, the lock is released and a warning is
+    logged. There is no warning if the lock was released before."""
+    kept = d.lock("kept")
+    assert kept.acquire()
+    kept.release()
+    del kept
+    assert d.lock("not kept").acquire()
+    wait_until(lambda: "'not kept' was released, because nothing refers to it" in caplog.text, "it is in the log")
+    wait_until(lambda: d.locks() == (), "it is free")
+    assert "'kept'" not in caplog.text
+
+
+def test_ctrl_c_leaves_the_line(d: Dict) -> None:
+    """If Ctrl-C interrupts `acquire`, it raises `KeyboardInterrupt`, and the request is withdrawn."""
+    main = threading.main_thread().ident
+    assert main is not None
+    over = threading.Event()
+
+    def interrupt() -> None:
+        wait_until(lambda: waiters(d, "interrupted") == 1, "it waits")
+        while not over.is_set():  # repeatedly, because Python misses a signal that comes just before the thread waits
+            if sys.platform == "win32":
+                interrupt_main()
+            else:
+                signal.pthread_kill(main, signal.SIGINT)
+            over.wait(5)
+
+    with d.lock("interrupted"), ThreadPoolExecutor(1) as pool:
+        interrupting = pool.submit(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            try:
+                d.lock("interrupted").acquire()
+            finally:
+                over.set()
+        interrupting.result()
+        wait_until(lambda: waiters(d, "interrupted") == 0, "it left the line")
+
+
+def test_a_fence_is_decided_in_the_log(nodes: list[Dict]) -> None:
+    """Every write with `fence=held`, including a transaction as a whole, is applied while the lock is held. Afterwards
+    it is refused with `LockLost`, which is a `NotCommitted`, even if the holder still believes in its lock."""
+    one, two = nodes[0], nodes[1]
+    runs: list[object] = []
+
+    def body(t: Transaction[Any, Any]) -> None:
+        runs.append(t.increment("f"))
+        t.set("g", 9, ttl=900)
+
+    def block() -> None:
+        with one.transaction(fence=held) as t:
+            body(t)
+
+    with one.lock("fence") as held:
+        revision = one.set("f", 1, fence=held)
+        assert one.compare_and_set("f", 1, 2, fence=held)
+        revision = one.set("f", 3, fence=held, ttl=900)
+        assert one.ttl("f") is not None
+        assert one.replace("f", 4, revision=revision, fence=held)
+        assert one.add("g", 1, fence=held)
+        assert isinstance(one.submit("f", 5, fence=held).result(), int)
+        one.transact(body, fence=held)
+        block()
+    one.barrier()
+    revision = one.revision
+    with two.lock("fence"):
+        calls: list[Callable[[], object]] = [
+            lambda: one.set("f", 9, fence=held),
+            lambda: one.add("h", 9, fence=held),
+            lambda: one.compare_and_set("f", 7, 9, fence=held),
+            lambda: one.replace("f", 9, revision=revision, fence=held),
+            lambda: one.submit("f", 9, fence=held).result(),
+            lambda: one.transact(body, fence=held),
+            block,
+        ]
+        for call in calls:
+            with pytest.raises(LockLost, match="token") as caught:
+                call()
+            assert isinstance(caught.value, NotCommitted)
+    assert one.revision == revision
+    assert one["f"] == 7 and runs == [6, 7, 8, 8], "nothing is tried again"
+
+
+def test_a_broken_lock_is_seen_as_lost(nodes: list[Dict]) -> None:
+    """`break_lock` takes the lock from the holder with this token, and only from that one. The holder's callbacks run
+    once, in a thread that may use the dict, and its `with` block ends with `LockLost`."""
+    one, two = nodes[0], nodes[1]
+    called: list[int] = []
+    ran = threading.Event()
+    with pytest.raises(LockLost, match="break_lock"), one.lock("broken") as held:
+        held.on_lost(lambda: called.append(one.set("called", 1)))
+        held.on_lost(ran.set)
+        held.on_lost(lambda: 1 / 0)
+        assert not two.break_lock("broken", token=held.token + 1)
+        held.check()
+        assert two.break_lock("broken", token=held.token)
+        assert held.lost.wait(60)
+        with two.lock("broken") as later:
+            assert later.token > held.token
+            with pytest.raises(LockLost):
+                held.check()
+    assert ran.wait(60)
+    assert len(called) == 1
+    late = threading.Event()
+    held.on_lost(late.set)  # called at once, because the lock is lost already
+    assert late.wait(60)
+    with pytest.raises(ZeroDivisionError), one.lock("broken") as held:
+        two.break_lock("broken", token=held.token)
+        held.lost.wait(60)
+        raise ZeroDivisionError  # an exception from the block itself is not replaced
+
+
+def test_a_lost_lock_can_be_acquired_again(d: Dict) -> None:
+    """After `release` has raised `LockLost` for a lost lock, the lock can be used again."""
+    lock = d.lock("again")
+    with pytest.raises(LockLost), lock as held:
+        assert d.break_lock("again", token=held.token)
+        assert held.lost.wait(60)
+        with ThreadPoolExecutor(1) as pool:  # other threads can acquire it even before that
+            assert pool.submit(lock.acquire, timeout=60).result()
+            pool.submit(lock.release).result()
+    with lock:
+        pass
+
+
+def test_a_lost_lock_is_reported_without_the_cluster() -> None:
+    """A holder that is cut off from all other nodes learns that its lock is lost: `lost` is set, callbacks run, and
+    `check` and `release` raise."""
+    called = threading.Event()
+    with Cluster(3) as c, pytest.raises(LockLost), c[0].lock("cut", ttl=10) as held:
+        held.on_lost(called.set)
+        c.partition({0}, {1, 2})
+        c.clock.advance(9)
+        assert held.lost.is_set()
+        assert called.wait(60)
+        with pytest.raises(LockLost):
+            held.check()
+
+
+def test_a_lost_lock_is_reported_while_the_node_stands_still(d: Dict) -> None:
+    """The holder learns that its lock is lost even while the node's thread is blocked by a slow disk."""
+    called = threading.Event()
+    with pytest.raises(LockLost), d.lock("still", ttl=1) as held:
+        held.on_lost(called.set)
+        with standing_still(d):
+            assert held.lost.wait(60)
+            assert called.wait(60)
+
+
+def test_holders_are_read_while_the_node_stands_still(d: Dict) -> None:
+    """Reading who holds a lock doesn't wait for the node's thread. With `d.aio`, it would block the event loop."""
+    with d.lock("still", info="me", ttl=60), ThreadPoolExecutor(1) as pool, standing_still(d):
+        for read in (
+            d.aio.lock("still").locked,
+            lambda: [each.info for each in d.aio.locks()] == ["me"],
+            lambda: (leader := d.aio.leader("still")) is not None and leader.info == "me",
+            lambda: d.aio.leader("other") is None,
+        ):
+            assert pool.submit(read).result(10)
+
+
+def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
+    """All nodes are candidates, and one of them leads. When it stops, another one takes over. `leader` returns the
+    current one."""
+    running: list[int] = []
+    led = []
+
+    def stand(number: int) -> Leadership:
+        def run(held: Held) -> None:
+            running.append(number)
+            assert len(running) == 1
+            led.append(held.token)
+            held.lost.wait()
+            running.remove(number)
+
+        return nodes[number].run_as_leader("boss", run, info=f"candidate {number}")
+
+    candidates = [stand(number) for number in range(3)]
+    for _ in range(3):
+        wait_until(lambda: len(running) == 1 and candidates[running[0]].is_leader, "one leads, and works")
+        (number,) = running
+        assert sum(each.is_leader for each in candidates) == 1
+        nodes[0].barrier()
+        info = nodes[0].leader("boss")
+        assert info is not None and info.info == f"candidate {number}"
+        candidates[number].stop()
+        assert not candidates[number].is_leader
+    assert led == sorted(set(led))
+    assert len(led) == 3
+    wait_until(lambda: nodes[0].leader("boss") is None, "nobody leads")
+
+
+def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
+    threads and for coroutines."""
+    monkeypatch.setattr(d, "_timeout", 0.1)
+    called, leads = threading.Event(), threading.Event()
+    led: list[Held] = []
+
+    def work(held: Held) -> None:
+        led.append(held)
+        held.on_lost(called.set)
+        leads.set()
+        assert called.wait(60)
+
+    async def coroutine(held: Held) -> None:
+        try:
+            leads.set()
+            held.on_lost(called.set)
+            await asyncio.Event().wait()
+        finally:
+            assert await asyncio.to_thread(called.wait, 60)
+
+    async def main() -> None:
+        async with d.aio.run_as_leader("boss", coroutine) as candidate:
+            assert await asyncio.to_thread(leads.wait, 60)
+        assert candidate.error is None
+
+    candidate = d.run_as_leader("boss", work)
+    assert leads.wait(60)
+    candidate.stop()
+    wait_until(lambda: d.leader("boss") is None, "the lock is released")
+    assert candidate.error is None
+    with pytest.raises(LockLost, match="this candidate was stopped"):
+        led[0].check()
+    called.clear()
+    leads.clear()
+    asyncio.run(main())
+
+
+def test_work_that_fails_is_reported_and_tried_again(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """If the work raises, the exception is logged and kept, and the leadership is given up. After a pause the work is
+    tried again. Work that returns is not repeated."""
+    attempts: list[int] = []
+
+    def work(held: Held) -> None:
+        attempts.append(held.token)
+        if len(attempts) < 3:
+            raise RuntimeError(f"attempt {len(attempts)}")
+
+    candidate = d.run_as_leader("failing", work)
+    wait_until(lambda: len(attempts) == 3, "it was tried three times")
+    candidate.stop()
+    assert str(candidate.error) == "attempt 2"
+    assert "attempt 1" in caplog.text
+    assert attempts == sorted(set(attempts))
+    assert d.leader("failing") is None
+
+
+def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the work ends with `LockLost` because its lock was taken away, it is tried again at once, without the pause
+    that follows a failure."""
+    for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
+        monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
+    tokens: list[int] = []
+
+    def work(held: Held) -> None:
+        tokens.append(held.token)
+        held.lost.wait()
+        d.set("k", 1, fence=held)
+
+    candidate = d.run_as_leader("taken", work)
+    wait_until(lambda: len(tokens) == 1, "it leads")
+    assert d.break_lock("taken", token=tokens[0])
+    wait_until(lambda: len(tokens) == 2, "it leads again")
+    assert isinstance(candidate.error, LockLost)
+    candidate.stop()
+
+
+def test_pauses_of_work_that_fails() -> None:
+    """The pause doubles while the work keeps failing, up to 30 seconds, and is short again after the work has run for a
+    long time."""
+    pauses = [0.0]
+    for _ in range(10):
+        pauses.append(next_pause(pauses[-1], led=1.0))
+    assert pauses == pytest.approx([0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30])
+    assert next_pause(30.0, led=3600.0) == 0.1
+
+
+def test_what_is_no_lock(d: Dict) -> None:
+    """An invalid argument raises a `ValueError` that names it."""
+    wrong: list[dict[str, Any]] = [
+        {"name": ""}, {"name": 5}, {"name": "x" * 2000}, {"name": "\ud800"}, {"info": 5}, {"shared": 1}, {"ttl": -1},
+    ]  # fmt: skip
+    for arguments in wrong:
+        with pytest.raises(ValueError, match=f"{next(iter(arguments))}="):
+            d.lock(**{"name": "x", **arguments})
+    with pytest.raises(ValueError, match="permits="):
+        d.semaphore("x", 0)
+    with pytest.raises(ValueError, match="token="):
+        d.break_lock("x", token=-1)
+    with pytest.raises(ValueError, match="needs a function, not 5"):
+        d.run_as_leader("x", 5)  # type: ignore[arg-type]
+
+
+def test_a_closed_dict_has_no_locks(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """When a dict is closed, calls that wait for a lock raise `ClosedError`, and so do new ones. A candidate ends
+    without an error."""
+    with ReplicatedDict[str, int](tmp_path / "n") as d, ThreadPoolExecutor(1) as pool:
+        candidate = d.run_as_leader("y", lambda held: held.lost.wait())
+        wait_until(lambda: candidate.is_leader, "it leads")
+        with pytest.raises(LockLost), d.lock("x"):
+            waiting = pool.submit(d.lock("x").acquire, timeout=60)
+            wait_until(lambda: waiters(d, "x") == 1, "it waits")
+            d.close()
+        with pytest.raises(ClosedError):
+            waiting.result(60)
+    wait_until(lambda: "over" in repr(candidate), "it stands no more")
+    assert candidate.error is None and "ERROR" not in caplog.text
+    for call in (d.locks, lambda: d.lock("x").acquire(), lambda: d.run_as_leader("x", print), lambda: d.leader("y")):
+        with pytest.raises(ClosedError):
+            call()
+
+
+def test_tokens_grow_across_restore(tmp_path: Path) -> None:
+    """A restored cluster grants larger tokens than the original one did, even after the backup. Locks in the backup are
+    held until their leases end, and keys keep their remaining ttl."""
+    with ReplicatedDict[str, int](tmp_path / "n") as d, d.lock("held", ttl=900, info="before"):
+        d.set("mortal", 1, ttl=900)
+        d.backup(tmp_path / "backup")
+        for _ in range(5):
+            with d.lock("later") as last:
+                pass
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
+    with ReplicatedDict[str, int](tmp_path / "restored") as d:
+        assert 800 < (d.ttl("mortal") or 0) <= 900.1
+        assert [each.info for each in d.locks()] == ["before"]
+        with d.lock("later") as held:
+            assert held.token > last.token
+
+
+def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
+    with d.lock("x"):
+        holders = node_of(d).machine.coordination.locks.by_name["x"].holders
+        ((request, ticket),) = holders.items()
+        monkeypatch.setattr(coordination, "pause", lambda: holders.update({request: ticket}))
+        for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
+            holders.clear()
+            assert look()

@@ -1,0 +1,517 @@
+"""Streams and queues on real nodes, for threads and for coroutines."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import queue
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replidict import (
+    HistoryLost,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    Queue,
+    ReplicatedDict,
+    ReplidictError,
+    TransactionConflict,
+)
+from replidict.api import streams
+from replidict.machine import commands as cmd
+from replidict.node import calls
+from replidict.node.reads import pairs_in_order
+from replidict.node.watch_history import Waiters
+from replidict.testing import Cluster
+from tests.aio.test_async_dict import in_a_loop
+from tests.support.clusters import Dict, cluster, wait_until
+
+
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("alone") / "n", timeout=60) as opened:
+        yield opened
+
+
+@pytest.fixture
+def d(whole: Dict, request: pytest.FixtureRequest) -> Dict:
+    """An empty part of the dict for each test."""
+    return whole.sub(f"{request.node.name}/")
+
+
+@pytest.fixture
+def jobs(d: Dict) -> Queue[Any]:
+    """A queue with one job, "x"."""
+    found = d.queue("jobs/")
+    found.put("x")
+    return found
+
+
+# -- queues ------------------------------------------------------------------------------------------------------------
+
+
+def test_without_a_job_get_raises_empty(jobs: Queue[Any]) -> None:
+    """If there is no job, `get` raises `queue.Empty`, at once or after the timeout. Jobs with a delay are not available
+    until it is over, whether they were put or given back with it."""
+    jobs.get().give_back(delay=3600)
+    jobs.put("later", delay=3600)
+    for arguments in ({"block": False}, {"timeout": 0.01}, {"timeout": 0}):
+        with pytest.raises(queue.Empty):
+            jobs.get(**arguments)
+    jobs.put("now")
+    with jobs.get(timeout=0) as job:
+        assert job.value == "now"
+    with pytest.raises(ValueError, match="non-negative"):
+        jobs.get(timeout=-1)
+    with pytest.raises(TypeError, match="the number of seconds to wait is timeout="):
+        jobs.get(0.2)  # type: ignore[arg-type]
+    assert len(jobs) == 2
+
+
+def test_a_job_and_its_result_are_one_command(d: Dict, jobs: Queue[Any]) -> None:
+    """If a worker has lost its job, a transaction that finishes the job writes nothing. Otherwise the commit also
+    removes the job."""
+    late = jobs.get()
+    del d[next(iter(d))]
+    wait_until(late.lost.is_set, "the job is lost")
+    with pytest.raises(LeaseLost, match="job 1 no longer belongs to this worker"), d.transaction() as t:
+        t["result"] = 1
+        late.done(t)
+    assert "result" not in d
+    jobs.put("y")
+    with jobs.get() as job, d.transaction() as t:
+        t["result"] = 2
+        job.done(t)
+    assert dict(d) == {"result": 2}
+    job.done()  # finishing it again does nothing
+
+
+def test_a_job_goes_with_its_transaction_whichever_block_is_outside(d: Dict, jobs: Queue[Any]) -> None:
+    """A job is finished if and only if its transaction is committed, even if the transaction's block is the outer one,
+    or its conflict is caught in the job's block."""
+    with d.transaction() as t, jobs.get() as job:
+        t["result"] = job.value
+        job.done(t)
+    assert dict(d) == {"result": "x"}
+    jobs.put("y")
+    with jobs.get() as job, pytest.raises(TransactionConflict), d.transaction() as t:
+        t["result"] += job.value
+        d["result"] = "changed meanwhile"
+        job.done(t)
+    assert jobs.get(timeout=60).attempts == 2 and d["result"] == "changed meanwhile"
+
+
+@pytest.mark.parametrize("error", [TransactionConflict, ZeroDivisionError])
+def test_a_job_is_given_back_when_the_transaction_around_it_fails(
+    d: Dict, jobs: Queue[Any], error: type[Exception]
+) -> None:
+    """The job is free again at once, although the program still refers to it."""
+    with pytest.raises(error), d.transaction() as t:
+        with jobs.get() as job:
+            t["count"] = t.get("count", 0) + 1
+            job.done(t)
+        d["count" if error is TransactionConflict else "other"] = 1 // (error is TransactionConflict)
+    assert jobs.get(block=False).attempts == 2 and job.number == 1
+
+
+@in_a_loop
+async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The job is free again, although the program keeps the cancelled task, whose traceback refers to the job."""
+    jobs = d.aio.queue("jobs/")
+
+    async def work() -> None:
+        async with d.aio.transaction() as t, jobs.get() as job:
+            job.done(t)
+
+    await jobs.put("x")
+    task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
+    monkeypatch.setattr(
+        d._host.node.proposals,
+        "intercept",
+        lambda write: type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel)),
+    )
+    await asyncio.wait([task])
+    assert (await jobs.get(block=False)).attempts == 2 and task.cancelled()
+
+
+def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
+    """A job that was given back can't be finished afterwards, and the other way round. The end of its `with` block does
+    neither. Repeating the same call does nothing."""
+    with jobs.get() as job:
+        job.give_back()
+        job.give_back()
+    with pytest.raises(LeaseLost, match="was given back before"):
+        job.done()
+    with pytest.raises(ZeroDivisionError), jobs.get() as job:
+        raise ZeroDivisionError
+    with pytest.raises(LeaseLost, match="was given back before"):
+        job.done()
+    jobs.put("y")  # the first job has a delay, because its work failed
+    with pytest.raises(ZeroDivisionError), jobs.get() as job:
+        with d.transaction() as t:
+            job.done(t)
+        raise ZeroDivisionError
+    job.done()
+    with pytest.raises(LeaseLost, match="was finished before"):
+        job.give_back()
+    assert len(jobs) == 1
+
+
+def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the cluster has already given the job to another worker, `give_back` raises `LeaseLost`, and so does every
+    later call."""
+    job, write = jobs.get(), calls.write
+
+    def write_too_late(node: Any, *arguments: Any) -> Any:
+        write(node, cmd.EndLeases([job._request.lease.id]), 16, 60)
+        return write(node, *arguments)
+
+    with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
+        patch.setattr("replidict.api.queues.write", write_too_late)
+        job.give_back(delay=3600)
+    for again in (job.done, job.give_back):
+        with pytest.raises(LeaseLost, match="was lost to another worker before"):
+            again()
+    assert jobs.get(timeout=60).attempts == 2
+
+
+@pytest.mark.parametrize("late", [False, True])
+@pytest.mark.parametrize("second", ["done", "give_back"])
+@pytest.mark.parametrize("first", ["done", "give_back"])
+def test_the_end_of_a_job_can_be_repeated(
+    jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch, first: str, second: str, late: bool
+) -> None:
+    """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
+    The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
+    after the second call has begun."""
+    job, write, unanswered = jobs.get(), calls.write, list[Any]()
+
+    def write_without_answer(*arguments: Any) -> None:
+        unanswered.append(arguments)
+        raise OutcomeUnknown("no majority")
+
+    def write_both(*arguments: Any) -> Any:
+        write(*unanswered.pop())
+        return write(*arguments)
+
+    monkeypatch.setattr("replidict.api.queues.write", write_without_answer)
+    with pytest.raises(OutcomeUnknown):
+        getattr(job, first)()
+    monkeypatch.setattr("replidict.api.queues.write", write_both if late else write)
+    if not late:
+        write(*unanswered.pop())
+    with nullcontext() if first == second else pytest.raises(LeaseLost):
+        getattr(job, second)()
+    assert not unanswered and not job.lost.is_set()
+    assert len(jobs) == (first == "give_back")
+
+
+def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the outcome of `give_back` is unknown, the end of the `with` block gives the job back, too."""
+    with jobs.get() as job, monkeypatch.context() as patched:
+        patched.setattr("replidict.api.queues.write", Mock(side_effect=OutcomeUnknown("no majority")))
+        with pytest.raises(OutcomeUnknown):
+            job.give_back()
+    assert jobs.get(timeout=60).value == "x"
+
+
+def test_workers_that_ask_again_and_again_hold_up_no_job(d: Dict) -> None:
+    """If a worker's timeout expires just when it gets a job, that does not count as an attempt."""
+    jobs, seen, over = d.queue("jobs/"), list[int](), threading.Event()
+
+    def work() -> None:
+        while not over.is_set():
+            with suppress(queue.Empty), jobs.get(timeout=0.02) as job:
+                seen.append(job.attempts)
+
+    with ThreadPoolExecutor(12) as pool:
+        workers = [pool.submit(work) for _ in range(12)]
+        for number in range(20):
+            jobs.put(number)
+            wait_until(lambda: len(seen) > number, "it is done")  # noqa: B023 -- called at once
+        over.set()
+        assert [worker.result() for worker in workers] == [None] * 12
+    assert seen == [1] * 20
+
+
+def test_a_job_that_could_not_be_removed_is_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a job can't be removed at the end of its block, it is given back. Otherwise its worker, which still refers to
+    it, could wait for a job that it holds itself."""
+    with monkeypatch.context() as patch, pytest.raises(NotCommitted), jobs.get() as job:
+        patch.setattr(type(job), "done", Mock(side_effect=NotCommitted("no majority")))
+    with jobs.get(timeout=60) as again:
+        assert (again.number, again.attempts) == (job.number, 2)
+
+
+def test_a_job_that_goes_from_thread_to_thread(d: Dict, jobs: Queue[Any]) -> None:
+    """If a job passes from one thread to another, its current holder learns that its key was removed."""
+    first = jobs.get()
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(jobs.get)
+        wait_until(lambda: bool(d._host.node.machine.coordination.queues.waiting), "it waits")
+        first.give_back()
+        second = waiting.result(60)
+    d["something"] = 1  # by now, the node has forgotten the first request
+    del d[f"jobs/{second.number:016}"]
+    assert second.lost.wait(60)
+
+
+def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a worker's copy does not contain imported jobs yet, the worker still makes a queue of them, not an empty
+    one."""
+    d.update({f"jobs/{number:016}": number for number in (1, 2)})
+    views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
+    monkeypatch.setattr(streams, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
+    with d.queue("jobs/").get(timeout=60) as job:
+        assert job.value == 1
+
+
+@pytest.mark.parametrize("use", ["get", "put"])
+def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
+    d: Dict, monkeypatch: pytest.MonkeyPatch, use: str
+) -> None:
+    """Jobs may be imported right before the first command of a worker, or of a program that adds a job."""
+    jobs, proposals = d.queue("jobs/"), d._host.node.proposals
+    submit = proposals.submit
+
+    def submit_after_import(write: Any, **options: Any) -> None:
+        if not isinstance(write.operation, cmd.RenewLeases):
+            monkeypatch.setattr(proposals, "submit", submit)
+            d["jobs/0000000000000001"] = "imported"
+        submit(write, **options)
+
+    monkeypatch.setattr(proposals, "submit", submit_after_import)
+    if use == "put":
+        assert jobs.put("x") == 2
+    with jobs.get(timeout=10) as job:
+        assert job.value == "imported"
+
+
+def test_a_job_that_nobody_refers_to_is_given_back(jobs: Queue[Any]) -> None:
+    """If a worker drops a job without calling `done`, the job is given back."""
+    jobs.get()
+    gc.collect()
+    assert jobs.get(timeout=60).attempts == 2
+
+
+def test_without_a_majority_get_raises_not_committed() -> None:
+    """Without a majority, `get` raises `NotCommitted`: `queue.Empty` would mean that there is nothing to do."""
+    with Cluster(3) as nodes:
+        nodes[0].queue("jobs/").put("x")
+        nodes.partition([0], [1, 2])
+        wait_until(lambda: nodes[0].status().leader is None, "it has no leader")
+        with pytest.raises(NotCommitted, match=r"no job of 'jobs/' was taken .* no majority"):
+            nodes[0].queue("jobs/").get(timeout=0.1)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        lambda d: d.queue(""),
+        lambda d: d.queue("q/", ttl=0),
+        lambda d: d.queue("q/").put(1, priority=1.5),
+        lambda d: d.queue("q/").put(1, delay=-1),
+        lambda d: d.stream("s/", keep=0),
+        lambda d: d.stream("s/").follow(after=-1),
+        lambda d: d.stream("s/").read(limit=-1),
+    ],
+)
+def test_wrong_arguments_are_named(whole: Dict, wrong: Any) -> None:
+    """The error says what the argument must be."""
+    with pytest.raises(ValueError, match="must be"):
+        wrong(whole)
+
+
+# -- streams -----------------------------------------------------------------------------------------------------------
+
+
+def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
+    """Concurrent appends leave no gap in the numbers. A follower can begin after any entry, and gets all later ones in
+    order."""
+    count = 40
+    with cluster(tmp_path) as nodes, ThreadPoolExecutor(8) as pool:
+        numbers = pool.map(lambda n: nodes[n % 3].stream("audit/").append(n), range(count))
+        for node, after in zip(nodes, (0, 7, 20), strict=True):
+            with node.stream("audit/").follow(after) as entries:
+                assert [next(entries).number for _ in range(after, count)] == [*range(after + 1, count + 1)]
+                assert entries.next(timeout=0) is None
+        assert sorted(numbers) == [*range(1, count + 1)]
+        stream = nodes[0].stream("audit/")
+        assert sorted(entry.value for entry in stream.read()) == [*range(count)]
+        assert [entry.number for entry in stream.read(after=5, limit=3)] == [6, 7, 8]
+        assert (stream.last, len(stream)) == (count, count)
+
+
+def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
+    stream, woken, taken = d.stream("s/"), threading.Event(), list[Any]()
+    reader = streams.EntryReader(d, stream._prefix, None, woken.set)
+    find = Waiters.find
+
+    def read_first(waiters: Waiters, changes: Any, number: int) -> None:
+        monkeypatch.setattr(Waiters, "find", find)
+        taken.extend(reader.take() for _ in range(3))
+        woken.clear()
+        find(waiters, changes, number)
+
+    stream.append("a")
+    assert woken.wait(60)
+    monkeypatch.setattr(Waiters, "find", read_first)
+    stream.append("b")
+    assert taken == [(1, "a"), (2, "b"), None]
+    stream.append("c")
+    assert woken.wait(10)
+    reader.cursor.close()
+
+
+def test_a_slow_follower_gets_history_lost(d: Dict) -> None:
+    """`HistoryLost` says from where a slow follower can go on. It is also raised for a follower that wants to begin
+    after an entry that the stream never had."""
+    stream = d.stream("s/", keep=2)
+    with stream.follow() as entries:
+        for n in range(5):
+            stream.append(n)
+        with pytest.raises(HistoryLost, match=r"entry 1 .* was removed before") as lost:
+            next(entries)
+    assert lost.value.oldest == 4
+    for after in (lost.value.oldest - 1, 0):  # 0 means from the oldest entry that is kept
+        with stream.follow(after=after) as entries:
+            assert next(entries).value == 3
+    with stream.follow(after=0) as entries:
+        for n in range(5):
+            stream.append(n)
+        with pytest.raises(HistoryLost, match=r"entry 4 .* was removed before"):
+            next(entries)
+    with stream.follow(after=500) as entries, pytest.raises(HistoryLost, match="never had an entry 500"):
+        next(entries)
+
+
+def test_numbers_are_not_given_again_after_a_restore(d: Dict, whole: Dict, tmp_path: Path) -> None:
+    """After a restore, lost entries' numbers are not used again. A follower that had read such an entry gets
+    `HistoryLost`, and others skip the gap."""
+    stream = d.stream("s/", keep=2)
+    stream.append("a")
+    whole.backup(tmp_path / "backup")
+    stream.append("lost")
+    ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
+    with ReplicatedDict[Any, Any](tmp_path / "restored", timeout=60) as again:
+        name = stream._prefix
+        restored = again.stream(name, keep=2)
+        assert restored.append("b") > 2
+        assert [entry.value for entry in restored.read()] == ["a", "b"] and len(restored) == 2
+        with restored.follow(after=0) as entries:
+            assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == ["a", "b", None]
+        with restored.follow(after=2) as entries, pytest.raises(HistoryLost) as lost:
+            next(entries)
+        assert lost.value.oldest == restored.last
+        restored.append("c")
+        assert [entry.value for entry in restored.read()] == ["b", "c"]
+
+
+def test_a_closed_follower_ends(d: Dict) -> None:
+    """When a follower is closed, its iteration stops, even if another thread is waiting in it."""
+    stream = d.stream("s/")
+    stream.append("x")
+    entries = stream.follow(after=0)
+    seen: list[Any] = []
+    reader = threading.Thread(target=lambda: seen.extend(entries))
+    reader.start()
+    wait_until(lambda: "after 1" in repr(entries), "it has read the first")
+    entries.close()
+    reader.join(60)
+    assert not reader.is_alive() and [each.value for each in seen] == ["x"]
+
+
+def test_imported_entries_are_counted_at_once(d: Dict) -> None:
+    """Keys that were copied from elsewhere can be used as a stream or as a queue. The first use decides which."""
+    for prefix in ("s/", "q/"):
+        d.update({f"{prefix}{number:016}": number for number in (3, 4)})
+    assert (len(d.queue("q/")), d.stream("s/").last, len(d.stream("s/"))) == (2, 4, 2)
+    assert d.stream("s/").append("new") == 5
+    with pytest.raises(ReplidictError, match="are a stream, not a queue"):
+        d.queue("s/").put(1)
+    assert len(d.stream("s/")) == 3
+
+
+def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower looks up each imported entry by its key, without searching all entries for the last one."""
+    d.update({f"s/{number:016}": number for number in (1, 2, 3)})
+    with d.stream("s/").follow(after=0) as entries:
+        with monkeypatch.context() as patch:
+            patch.setattr(streams, "entries_of", Mock(side_effect=AssertionError))
+            assert [next(entries).value for _ in range(3)] == [1, 2, 3]
+        assert entries.next(timeout=0) is None
+
+
+def test_numbers_that_an_import_skips_are_not_missed(d: Dict) -> None:
+    """If imported entries have gaps between their numbers, a follower continues after the gap. This also applies to one
+    that has not read any entry yet, and to entries that are not a stream yet."""
+    stream = d.stream("s/")
+    stream.append("first")
+    with stream.follow() as entries:
+        for prefix in ("s/", "imported/"):
+            d.update({f"{prefix}{number:016}": number for number in (5, 9)})
+        assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == [5, 9, None]
+    with d.stream("imported/").follow(after=0) as entries:
+        assert [next(entries).value, next(entries).value, entries.next(timeout=0)] == [5, 9, None]
+
+
+def test_entries_that_are_imported_later(d: Dict) -> None:
+    """Workers and followers that are already there get what is imported later."""
+    jobs, audit = d.queue("q/"), d.stream("s/")
+    with pytest.raises(queue.Empty):
+        jobs.get(timeout=0.1)
+    assert audit.append("first") == 1
+    with audit.follow() as entries, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(jobs.get)
+        d.update({f"{prefix}{number:016}": number for prefix in ("q/", "s/") for number in (2, 3)})
+        assert [next(entries).value, next(entries).value] == [2, 3]
+        with waiting.result() as job, jobs.get(timeout=60) as other:
+            assert (job.value, other.value) == (2, 3)
+    assert (jobs.put("x"), audit.append("x"), len(jobs)) == (4, 4, 1)
+
+
+# -- coroutines --------------------------------------------------------------------------------------------------------
+
+
+@in_a_loop
+async def test_coroutines_have_the_same(d: Dict) -> None:
+    """Queues, streams and `job.done` in transactions work for coroutines, too. A cancelled `get` takes no job."""
+    a = d.aio
+    jobs, stream = a.queue("jobs/"), a.stream("s/", keep=10)
+    waiting = asyncio.ensure_future(jobs.get())
+    await asyncio.sleep(0)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    assert [await jobs.put(name) for name in "abc"] == [1, 2, 3]
+    async with jobs.get(timeout=60) as job:
+        assert job.value == "a"
+    job = await jobs.get(timeout=60)
+    async with a.transaction() as t:
+        t["result"] = job.value
+        job.done(t)
+    with pytest.raises(ZeroDivisionError):
+        async with jobs.get(timeout=60) as job:
+            raise ZeroDivisionError
+    job = await jobs.get(timeout=60)
+    assert (job.value, job.attempts) == ("c", 2)
+    await job.give_back()
+    await (await jobs.get(timeout=60)).done()
+    assert len(jobs) == 0 and a["result"] == "b"
+    with pytest.raises(queue.Empty):
+        await jobs.get(block=False)
+    async with stream.follow() as entries:
+        await stream.append("x")
+        async for entry in entries:
+            assert entry == (1, "x")
+            break
+        assert await entries.next(timeout=0) is None

@@ -1,0 +1,633 @@
+"""Transactions, increments and scans of a dict."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from replidict import (
+    ClosedError,
+    EncodingError,
+    NotCommitted,
+    Options,
+    ReadTimeout,
+    ReplicatedDict,
+    ReplidictError,
+    Transaction,
+    TransactionConflict,
+)
+from replidict.api.transact import LOSSES, lock_of
+from replidict.machine.state_machine import StateMachine
+from replidict.node.reads import ReadSet
+from replidict.testing import Cluster
+from tests.api.test_dict import QUICK, in_threads
+from tests.support.clusters import Dict, alone, cluster, wait_until
+
+T = Transaction[Any, Any]
+
+
+@pytest.fixture(params=["own", "attached"])
+def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    with alone(tmp_path / "d", request.param, options=QUICK) as opened:
+        opened.update({"a": 1, "b": 2})
+        yield opened
+
+
+def transact(face: str, d: Dict, body: Callable[[T], Any], timeout: float) -> Any:
+    """Call `transact` of the interface for "threads" or for "coroutines"."""
+    if face == "threads":
+        return d.transact(body, timeout=timeout)
+    return asyncio.run(d.aio.transact(body, timeout=timeout))
+
+
+def entries(d: Dict) -> int:
+    return d.status().applied_index
+
+
+# -- atomicity and conflicts -----------------------------------------------------------------------------------------
+
+
+def test_all_writes_are_one_revision(d: Dict) -> None:
+    """The writes of a transaction appear all at once and with one revision, which is then the transaction's
+    `revision`."""
+    before = d.revision
+    with d.transaction() as t:
+        t["a"], t["c"] = t["b"], 3
+        del t["b"]
+        assert d.snapshot() == {"a": 1, "b": 2}
+        with pytest.raises(ReplidictError, match="not been applied yet"):
+            _ = t.revision
+    assert d.snapshot() == {"a": 2, "c": 3}
+    assert t.revision == d.revision == before + 1
+    assert [d.versioned(key).revision for key in ("a", "c")] == [t.revision] * 2  # type: ignore[union-attr]
+
+
+def test_a_body_that_raises_writes_nothing(d: Dict) -> None:
+    """If the body raises an error, the caller gets it, and nothing is written."""
+
+    def body(t: T) -> None:
+        t["a"] = 5
+        raise ZeroDivisionError
+
+    before = entries(d)
+    with pytest.raises(ZeroDivisionError):
+        d.transact(body)
+    with pytest.raises(ZeroDivisionError), d.transaction() as t:
+        body(t)
+    assert d.snapshot() == {"a": 1, "b": 2} and entries(d) == before
+    with pytest.raises(ReplidictError, match="never was"):
+        _ = t.revision
+
+
+def add_new(d: Dict) -> None:
+    d["new"] = 1
+
+
+CONFLICTS: list[tuple[Callable[[Any], object], Callable[[Any], object], tuple[str, ...]]] = [
+    (lambda t: t["a"], lambda d: d.set("a", 7), ("a",)),
+    (lambda t: t["a"], lambda d: d.set("a", 1), ("a",)),
+    (lambda t: t["a"], lambda d: (d.pop("a"), d.set("a", 1)), ("a",)),
+    (lambda t: t["a"], lambda d: d.pop("a"), ("a",)),
+    (lambda t: "new" in t, add_new, ("new",)),
+    (lambda t: t.get("new"), add_new, ("new",)),
+    (lambda t: t.pop("new", None), add_new, ("new",)),
+    (len, add_new, ()),
+    (list, add_new, ()),
+    (reversed, add_new, ()),
+    (dict, add_new, ()),
+    (lambda t: t.scan("x"), add_new, ()),
+    (lambda t: t.keys() == {"a"}, add_new, ()),
+    (lambda t: 5 in t.values(), add_new, ()),
+]
+"""What a body reads from {"a": 1, "b": 2}, what others then change, and the keys that the error names."""
+
+
+@pytest.mark.parametrize("seen", ["here", "in the log"])
+def test_what_was_read_must_be_current(d: Dict, seen: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If others have changed what a body has read, nothing is written, and the error names the keys. Writing the same
+    value again is a change, a missing key must still be missing, and counting or iterating depends on every key. If
+    this node's copy is behind, the state machine detects the conflict instead. A fence makes no difference."""
+    if seen == "in the log":
+        monkeypatch.setattr(ReadSet, "stale", lambda self: False)
+    with d.lock("fence") as held:
+        for (read, change, keys), fence in itertools.product(CONFLICTS, (None, held)):
+            d.clear()
+            d.update(a=1, b=2)
+            with pytest.raises(TransactionConflict) as caught, d.transaction(fence=fence) as t:
+                read(t)
+                t["written"] = 1
+                change(d)
+            assert caught.value.keys == keys and isinstance(caught.value, NotCommitted)
+            assert all(f"{key!r} changed" in str(caught.value) for key in keys)
+            assert "written" not in d
+
+
+def test_clear_conflicts_with_a_key_that_it_did_not_see(d: Dict) -> None:
+    """A transaction that clears an empty dict conflicts with a key that is added meanwhile."""
+    d.clear()
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        t.clear()
+        d["new"] = 1
+    assert d["new"] == 1
+
+
+def test_no_body_sees_two_moments(d: Dict) -> None:
+    """A read ends the body at once if an earlier read is out of date, even if the body catches `Exception`."""
+    reads: list[Callable[[T], object]] = [
+        lambda t: t["b"], lambda t: t["a"], lambda t: "c" in t, len, list, lambda t: t.scan(), lambda t: t.pop("b"),
+    ]  # fmt: skip
+    firsts: list[Callable[[T], object]] = [lambda t: t["a"], len]
+    for first, second in itertools.product(firsts, reads):
+        with pytest.raises(TransactionConflict), d.transaction() as t:
+            first(t)
+            d["a"] = d["a"] + 1
+            with suppress(Exception):
+                second(t)
+            pytest.fail("the body went on")
+
+
+def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A body that has read the old state sees nothing of a snapshot, not even while the node loads it."""
+    machine = d._host.node.machine
+    rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
+
+    def install(keep: int, revision: int) -> None:
+        machine._load_keys(rows[:keep], revision, machine.next_position)
+
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        assert t["b"] == 2
+
+        def set_while_looking(self: StateMachine, name: str, value: object) -> None:
+            object.__setattr__(self, name, value)
+            if name == "readable":  # the keys are the new ones, and the revision is still the old one
+                t.get("c")
+                pytest.fail("it saw two moments")
+
+        with monkeypatch.context() as patched:
+            patched.setattr(StateMachine, "__setattr__", set_while_looking, raising=False)
+            install(1, machine.revision + 1)
+    install(2, machine.revision + 1)
+
+
+def test_a_body_that_takes_every_error_conflicts(d: Dict) -> None:
+    """If a body catches even `BaseException` and goes on, the transaction still conflicts at the end."""
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        assert t["a"] == 1
+        d["a"] = 2
+        try:
+            _ = t["b"]
+        except BaseException:  # noqa: BLE001 -- what a careless body does
+            t["c"] = 1
+    assert "c" not in d
+
+
+def test_iteration_fixes_the_snapshot(d: Dict) -> None:
+    """A body that has iterated over the dict continues to see it as it was then."""
+    with d.transaction() as t:
+        assert list(t) == ["a", "b"]
+        del d["b"]
+        assert t["b"] == 2 and len(t) == 2 and t.scan("b") == [("b", 2)]
+
+
+def test_a_body_runs_again_after_a_conflict(d: Dict) -> None:
+    """`transact` calls the function until there is no conflict, and returns the result of the last call."""
+    runs: list[int] = []
+
+    def body(t: T, by: int) -> int:
+        value: int = t["a"] + by
+        runs.append(value)
+        if len(runs) < 4:
+            d["a"] = d["a"] + 10
+        t["b"] = value
+        return value
+
+    assert d.transact(body, 5) == 36
+    assert runs == [6, 16, 26, 36] and d["b"] == 36
+
+
+def test_a_body_that_fails_on_what_is_not_current_runs_again(d: Dict) -> None:
+    """If a body fails after its reads are out of date, the caller does not get that error: `transact` runs the body
+    again, and `transaction` raises `TransactionConflict`."""
+    runs: list[int] = []
+
+    def body(t: T) -> None:
+        runs.append(t["a"])
+        if len(runs) == 1:
+            d["a"] = 0
+            raise ZeroDivisionError
+        t["b"] = "done"
+
+    d.transact(body)
+    assert runs == [1, 0] and d["b"] == "done"
+    with pytest.raises(TransactionConflict) as caught, d.transaction() as t:
+        assert t["a"] == 0
+        d["a"] = 1
+        raise ZeroDivisionError
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
+
+
+@pytest.mark.parametrize("face", ["threads", "coroutines"])
+def test_nothing_is_decided_on_an_old_copy(face: str) -> None:
+    """If a node's copy is behind, a body that fails, only reads, or clears the dict runs again when the copy is up to
+    date. If the node can't reach the others in time, `ReadTimeout` is raised."""
+    with Cluster(3, timeout=60) as cluster:
+        leader = cluster.leader()
+        assert leader is not None
+        behind, others = (leader + 1) % 3, {leader, (leader + 2) % 3}
+        ran = threading.Event()
+
+        def call(body: Callable[[T], Any], timeout: float = 60) -> Any:
+            def noted(t: T) -> Any:
+                ran.set()
+                return body(t)
+
+            return transact(face, cluster[behind], noted, timeout)
+
+        def withdraw(t: T) -> int:
+            t["account"] -= 10
+            return int(t["account"])
+
+        cluster.partition({behind}, others)
+        with pytest.raises(ReadTimeout):
+            call(withdraw, timeout=0.1)
+        for body, expected in ((withdraw, 40), (lambda t: t.get("account"), 50), (lambda t: t.clear(), None)):
+            cluster.partition({behind}, others)
+            cluster[leader].clear()
+            cluster[leader]["account"] = 50
+            ran.clear()
+            with ThreadPoolExecutor(1) as pool:
+                called = pool.submit(call, body)
+                assert ran.wait(60)
+                cluster.heal()
+                assert called.result() == expected
+        assert cluster[leader].get("account", linearizable=True) is None
+        with pytest.raises(KeyError):
+            call(withdraw)
+
+
+def test_a_closed_dict_runs_no_body(d: Dict) -> None:
+    """If the dict is closed inside a body, `ClosedError` is raised. After that, no body is run."""
+    with pytest.raises(ClosedError), d.transaction() as t:
+        t["a"] = t["b"]
+        d.close()
+    with pytest.raises(ClosedError):
+        d.transact(lambda t: pytest.fail("it runs"))
+    with pytest.raises(ClosedError), d.transaction():
+        pytest.fail("it runs")
+    with pytest.raises(ClosedError):
+        d.scan()
+
+
+def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
+    """`attempts` limits the number of calls, and `timeout` their total time. The error names the limit that was
+    reached, and the keys."""
+    runs: list[int] = []
+
+    def body(t: T) -> None:
+        runs.append(t["a"])
+        d["a"] = d["a"] + 1
+        t["b"] = 0
+
+    with pytest.raises(TransactionConflict, match="in all 3 attempts") as caught:
+        d.transact(body, attempts=3)
+    assert len(runs) == 3 and caught.value.keys == ("a",)
+    began = time.monotonic()
+    with pytest.raises(TransactionConflict, match=r"within 0\.3 s"):
+        d.transact(body, timeout=0.3)
+    assert len(runs) > 4 and time.monotonic() - began < 5
+    assert d["b"] == 2
+    for wrong in (0, -1, True, 1.5):
+        with pytest.raises(ValueError, match="attempts="):
+            d.transact(body, attempts=wrong)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("face", ["threads", "coroutines"])
+def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the function uses up the time after a conflict, the error reports the conflict, not a missing majority."""
+    node, runs = d._host.node, list[int]()
+    clock = node.clock
+    monkeypatch.setattr(node, "clock", lambda: clock() + (3600 if len(runs) > 1 else 0))
+
+    def body(t: T) -> None:
+        runs.append(t["a"])
+        if len(runs) == 1:
+            d["a"] = 5
+        t["b"] = 0
+
+    with pytest.raises(TransactionConflict, match=r"in all 2 attempts within 60 s, and nothing was written"):
+        transact(face, d, body, 60)
+    assert d["b"] == 2
+
+
+def test_a_transaction_that_only_reads_sends_nothing(d: Dict) -> None:
+    """A transaction without writes makes no log entry. Its `revision` is the one that it has read."""
+    before = entries(d)
+    with d.transaction() as t:
+        assert (t["a"], len(t)) == (1, 2)
+    with d.transaction(linearizable=True) as u:
+        assert u["b"] == 2
+    assert d.transact(lambda t: sum(t.values())) == 3
+    assert entries(d) == before and t.revision == u.revision == d.revision
+
+
+def test_writes_alone_never_conflict(d: Dict) -> None:
+    """A transaction that reads nothing can't conflict."""
+    with d.transaction() as t:
+        t.update(a=5, c=6)
+        d["a"] = 9
+    assert d.snapshot() == {"a": 5, "b": 2, "c": 6}
+
+
+def test_what_is_too_large_is_never_split(tmp_path: Path) -> None:
+    """A transaction that does not fit into one command is refused, and the error has both sizes. A single large value
+    is not too large."""
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(max_command_bytes=1000)) as d:
+        with pytest.raises(EncodingError, match=r"has 1\d\d\d bytes, encoded, more than the 1000"):
+            d.transact(lambda t: t.update(a="x" * 600, b="y" * 600))
+        assert d.snapshot() == {}
+        with d.transaction() as t:
+            t["a"] = "x" * 5000
+        with d.transaction() as t:
+            t.set("a", "y" * 5000, ttl=60)
+        with pytest.raises(EncodingError, match="more than the 1000"), d.transaction() as t:
+            for key in range(300):
+                t.get(key)
+            t["b"] = 1
+        assert list(d) == ["a"]
+
+
+def test_after_the_end_it_is_refused(d: Dict) -> None:
+    """A transaction that has ended can neither read nor write."""
+    with d.transaction() as t:
+        t["a"] = 5
+    for use in (lambda: t["a"], lambda: t.set("b", 1), lambda: len(t), lambda: list(t), lambda: t.scan()):
+        with pytest.raises(ReplidictError, match="has ended"):
+            use()
+
+
+# -- like a dict -----------------------------------------------------------------------------------------------------
+
+
+class Model(dict[Any, Any]):
+    """A dict with the other methods of a transaction."""
+
+    def increment(self, key: Any, by: int) -> int:
+        self[key] = self.get(key, 0) + by
+        return int(self[key])
+
+    def scan(self, after: str, limit: int) -> list[tuple[str, int]]:
+        return sorted((key, value) for key, value in self.items() if isinstance(key, str) and key > after)[:limit]
+
+
+CALLS: dict[str, Callable[[Any, Any, int], object]] = {
+    "set": lambda m, key, value: m.__setitem__(key, value),
+    "get": lambda m, key, value: m[key],
+    "get with default": lambda m, key, value: m.get(key, value),
+    "update": lambda m, key, value: m.update({key: value, "b": value}),
+    "in": lambda m, key, value: key in m,
+    "del": lambda m, key, value: m.__delitem__(key),
+    "setdefault": lambda m, key, value: m.setdefault(key, value),
+    "pop": lambda m, key, value: m.pop(key),
+    "pop with default": lambda m, key, value: m.pop(key, value),
+    "popitem": lambda m, key, value: m.popitem(),
+    "increment": lambda m, key, value: m.increment(key, value),
+    "clear": lambda m, key, value: m.clear(),
+    "len": lambda m, key, value: len(m),
+    "iterate": lambda m, key, value: ([repr(key) for key in m], list(reversed(m))),
+    "views": lambda m, key, value: (list(m.items()), list(m.values()), list(reversed(m.keys()))),
+    "scan": lambda m, key, value: m.scan(after="a", limit=1),
+}
+
+_keys, _values = st.sampled_from(["a", "b", "c", 1, True, 1.0]), st.integers(0, 9)
+
+
+def outcome(m: Any, name: str, key: Any, value: int) -> object:
+    try:
+        return CALLS[name](m, key, value)
+    except KeyError as error:
+        return repr(error)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("d") / "d", options=QUICK) as opened:
+        yield opened
+
+
+@settings(max_examples=200)
+@given(
+    st.dictionaries(_keys, _values), st.lists(st.tuples(st.sampled_from(sorted(CALLS)), _keys, _values), max_size=12)
+)
+def test_it_is_a_dict_with_its_own_writes(shared: Dict, content: dict[Any, int], steps: list[Any]) -> None:
+    """In a transaction, every operation gives the same result as on a plain dict, including the transaction's own
+    writes and their order. Afterwards, the replicated dict equals the plain one."""
+    shared.clear()
+    shared.update(content)
+    model = Model(content)
+    with shared.transaction() as t:
+        for step in steps:
+            assert outcome(t, *step) == outcome(model, *step), step
+        assert list(map(repr, t.items())) == list(map(repr, model.items()))
+    assert list(map(repr, shared.items())) == list(map(repr, model.items()))
+
+
+def test_values_are_copies(d: Dict) -> None:
+    """Changing an object that was read or written in a transaction does not change the value in the dict."""
+    d["list"] = [1]
+    with d.transaction() as t:
+        t["list"].append(2)
+        mine = [5]
+        t["mine"] = mine
+        mine.append(6)
+        assert t["mine"] == [5]
+    assert d["list"] == [1] and d["mine"] == [5]
+
+
+def test_bad_keys_and_values_are_refused_inside(d: Dict) -> None:
+    """A key or value that can't be stored is refused by the call that has it, and nothing is written."""
+    uses: list[Callable[[T], object]] = [
+        lambda t: t.set(object(), 1), lambda t: t.set("a", object()), lambda t: t[[]],
+        lambda t: t.increment("a", "1"), lambda t: t.increment("a", True), lambda t: t.scan(None),  # type: ignore[arg-type]
+    ]  # fmt: skip
+    for use in uses:
+        with pytest.raises(TypeError), d.transaction() as t:
+            t["b"] = 9
+            use(t)
+    assert d["b"] == 2
+
+
+# -- increment -------------------------------------------------------------------------------------------------------
+
+
+def test_increment_refuses(d: Dict) -> None:
+    """`increment` raises `TypeError` for a value or an amount of the wrong type, and `OverflowError` for a sum that
+    can't be stored. Both name the key, and nothing changes."""
+    d.update({"text": "1", "flag": True, "huge": 1.7e308, "m": Decimal(1)})
+    before = d.snapshot(), d.revision
+    for key, by in (("text", 1), ("flag", 1), ("m", 0.5), ("a", "1"), ("a", True), ("a", None)):
+        with pytest.raises(TypeError) as caught:
+            d.increment(key, by)  # type: ignore[arg-type]
+        assert repr(key) in str(caught.value) or key == "a"
+        with pytest.raises(TypeError), d.transaction() as t:
+            t.increment(key, by)
+    with pytest.raises(OverflowError, match="'huge'"):
+        d.increment("huge", 1.7e308)
+    with pytest.raises(OverflowError, match="'huge'"), d.transaction() as t:
+        t.increment("huge", 1.7e308)
+    assert (d.snapshot(), d.revision) == before
+    with pytest.raises(TypeError):
+        d.increment("new", default="0")  # type: ignore[arg-type]
+
+
+def test_increment_of_ints_that_python_does_not_print(d: Dict) -> None:
+    """`increment` works with ints of any size, even if Python refuses to print them in an error message."""
+    huge = 10**5000
+    d["huge"] = huge
+    assert d.increment("huge") == huge + 1
+    with pytest.raises(OverflowError):
+        d.increment("huge", 0.5)
+    with pytest.raises(TypeError):
+        d.increment(huge, "x")  # type: ignore[arg-type]
+    d[huge] = "text"
+    with pytest.raises(TypeError):
+        d.increment(huge)
+
+
+# -- scan ------------------------------------------------------------------------------------------------------------
+
+
+def test_scan_backwards(d: Dict) -> None:
+    """With `reverse=True`, `scan` returns the same pairs from the other end, also in a transaction that has written."""
+    d.update({"a": 1, "user/1": 2, "user/2": 3, "user/20": 4, "v": 5, 6: 7, "user/\U0010ffff": 8})
+    prefixes, ends = ("", "u", "user/", "user/\U0010ffff"), (None, "a", "user/2", "z")
+    with d.transaction() as t:
+        t["user/15"] = 9
+        readers: list[Any] = [d, t]
+        for _ in "12":  # the second time, `t` reads from a copy
+            for m, prefix, after in itertools.product(readers, prefixes, ends):
+                expected = [pair for pair in reversed(m.scan(prefix)) if after is None or pair[0] < after]
+                assert m.scan(prefix, after=after, reverse=True) == expected
+                assert m.scan(prefix, after=after, limit=2, reverse=True) == expected[:2]
+            list(t)
+
+
+def test_scan(d: Dict) -> None:
+    """`scan` returns the keys that begin with a prefix, in order and page by page. It skips keys that are not str, and
+    the prefix may end with the last code point."""
+    last = "\U0010ffff"
+    d.update({"user/2": 2, "user/10": 10, "user": 0, "userx": 1, 5: 5, (1,): 6, "é": 7, last: 8, last + "a": 9, "": 10})
+    assert [key for key, _ in d.scan("user/")] == ["user/10", "user/2"]
+    assert d.scan("user/", limit=1) == [("user/10", 10)]
+    assert d.scan("user/", after="user/10") == [("user/2", 2)]
+    assert d.scan("user/", after="a") == d.scan("user/", after=None)
+    assert d.scan("user/", after="z") == [] == d.scan(limit=0)
+    assert [key for key, _ in d.scan(last)] == [last, last + "a"]
+    assert [key for key, _ in d.scan()] == sorted(key for key in d if isinstance(key, str))
+    for wrong in ({"prefix": 1}, {"prefix": b""}, {"after": 5}):
+        with pytest.raises(TypeError):
+            d.scan(**wrong)
+    for limit in (-1, True, 1.5):
+        with pytest.raises(ValueError, match="limit="):
+            d.scan(limit=limit)  # type: ignore[arg-type]
+
+
+# -- fairness ---------------------------------------------------------------------------------------------------------
+
+
+def test_everybody_has_a_turn(tmp_path: Path) -> None:
+    """When twelve callers on three nodes append to the same key, each gets at least a quarter of its fair share."""
+    with cluster(tmp_path, 3, options=QUICK) as nodes:
+        turns = [0] * 12
+
+        def append(t: T, who: int) -> None:
+            t["log"] = (*t.get("log", ())[-300:], who)
+
+        def write(who: int) -> None:
+            while sum(turns) < 300:
+                nodes[who % 3].transact(append, who, timeout=60)
+                turns[who] += 1
+
+        in_threads(*(partial(write, who) for who in range(12)))
+        assert min(turns) >= 300 / 12 / 4, turns
+        nodes[0].barrier()
+        assert len(nodes[0]["log"]) >= 300 and nodes[0].locks() == ()
+
+
+def test_a_transaction_that_counts_has_a_turn(d: Dict) -> None:
+    """A slow transaction that counts the keys succeeds even if others write all the time."""
+    over = threading.Event()
+
+    def slow(t: T) -> None:
+        t["keys"] = len(t)
+        time.sleep(0.02)
+
+    def write(who: int) -> None:
+        while not over.is_set():
+            d.transact(lambda t: t.set(who, t.get(who, 0) + 1))
+
+    def count() -> None:
+        try:
+            d.transact(slow, timeout=5)
+        finally:
+            over.set()
+
+    in_threads(count, *(lambda who=who: write(who) for who in range(4)))
+    assert d["keys"] >= 2
+
+
+def test_a_process_requests_a_lock_once(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transactions of one process wait together for a lock of another one, however long that takes."""
+    monkeypatch.setattr("replidict.api.transact.LOCK_TTL", 0.3)
+    d["a"] = 0
+
+    def hold() -> None:
+        with d.lock(lock_of("a")):
+            begun.set()
+            wait_until(lambda: d.locks()[0].waiters > 0, "a transaction waits")
+            time.sleep(1)
+            waiters.append(d.locks()[0].waiters)
+
+    def follow() -> None:
+        assert begun.wait(60)
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=60)
+
+    begun, waiters = threading.Event(), list[int]()
+    in_threads(hold, follow, follow, follow)
+    assert (waiters, d["a"]) == ([1], 3)
+
+
+def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
+    """A transaction waits for at most half of its time for a slower one, or for a process that has died."""
+    over, runs = threading.Event(), list[int]()
+
+    def stay(t: T) -> None:
+        runs.append(t["a"])
+        if len(runs) <= LOSSES:
+            d["a"] = 5
+            t["b"] = 0
+        else:
+            over.wait(60)
+
+    def go_on() -> None:
+        wait_until(lambda: len(runs) > LOSSES, "it is its turn")
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=2)
+        over.set()
+
+    in_threads(lambda: d.transact(stay), go_on)
+    assert d["a"] == 6
+    with d.lock(lock_of("a")):
+        d.transact(lambda t: t.set("a", t["a"] + 1), timeout=1)
+    assert d["a"] == 7

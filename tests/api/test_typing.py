@@ -1,0 +1,121 @@
+"""What mypy reports for programs that use the public names, and for the core: all mistakes, and nothing else."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+PROGRAM = """\
+from collections.abc import Iterator
+from typing import Any, assert_type
+
+from replidict import TLS, ReplicatedDict, ReplidictError
+
+d = ReplicatedDict[str, int]("d", peers=["b:1"])
+ReplicatedDict[str, int]("d", peers=("b:1",))
+ReplicatedDict[str, int]("d", peers={"b:1"})
+ReplicatedDict[str, int]("d", peers=(each for each in ["b:1"]))
+ReplicatedDict[str, int]("d", peers="b:1")  # wrong
+ReplicatedDict[str, int]("d", peers=None)  # wrong
+ReplicatedDict[str, int]("d", peers=[7001])  # wrong
+TLS(cert="a", key="b", ca="c", names=["x"])
+TLS(cert="a", key="b", ca="c", names="x")  # wrong
+
+assert_type(d["a"], int)
+assert_type(d.get("a"), int | None)
+assert_type(d.get("a", 0), int)
+assert_type(d.get("a", None, linearizable=True), int | None)
+assert_type(d.pop("a"), int)
+assert_type(d.pop("a", None), int | None)
+assert_type(d.popitem(), tuple[str, int])
+assert_type(d.setdefault("a", 1), int)
+assert_type(d.delete("a", timeout=1), bool)
+assert_type(d.set("a", 1), int)
+d["a"] = "x"  # wrong
+d.set("a", "x")  # wrong
+d.setdefault("a", "x")  # wrong
+d.setdefault("a")  # wrong
+optional = ReplicatedDict[str, int | None]("d")
+assert_type(optional.setdefault("a"), int | None)
+
+d.update({"a": 1})
+d.update([("a", 1)])
+d.update({"a": 1}, b=2)
+d.update(a=1)
+d.update(d)
+d.update({"a": "x"})  # wrong
+d.update([("a", "x")])  # wrong
+d.update(a="x")  # wrong
+d.update({1: 1})  # wrong
+numbers = ReplicatedDict[int, int]("d")
+numbers.update({1: 1})
+numbers.update(a=1)  # wrong
+d |= {"a": 1}
+d |= [("a", 1)]
+d |= {"a": "x"}  # wrong
+
+assert_type(d | {"a": 1}, dict[str, int])
+assert_type(d | {1: "x"}, dict[str | int, int | str])
+assert_type({"a": 1} | d, dict[str, int])
+assert_type(d.copy(), dict[str, int])
+assert_type(list(reversed(d.items())), list[tuple[str, int]])
+assert_type(list(reversed(d.keys())), list[str])
+assert_type(list(reversed(d.values())), list[int])
+
+
+def stopped(error: ReplidictError) -> None:
+    pass
+
+
+d.on_stop(stopped)
+d.on_stop(5)  # wrong
+"""
+
+
+def misspelled() -> Iterator[str]:
+    """Yield a program that reads a misspelled attribute, such as `engine.elections.no_such_thing`, of every class of
+    the core and of everything that its methods assign to `self`. mypy accepts this only where the type is `Any`."""
+    for path in sorted(path for folder in ("raft", "transport") for path in (ROOT / "replidict" / folder).glob("*.py")):
+        module = f"replidict.{path.parent.name}.{path.stem}"
+        for node in ast.parse(path.read_text()).body:
+            if isinstance(node, ast.ClassDef):
+                stored = {ast.unparse(each) for each in ast.walk(node) if type(getattr(each, "ctx", None)) is ast.Store}
+                held = sorted(name for name in stored if re.fullmatch(r"self\.\w+", name))
+                yield f"import {module}"
+                yield f"def {path.stem}_{node.name}(self: {module}.{node.name}) -> None:  # type: ignore[type-arg]"
+                yield from (f"    {name}.no_such_thing  # wrong" for name in ["self", *held])
+
+
+PROGRAMS = {"program": PROGRAM, "core": "\n".join(misspelled())}
+
+
+@pytest.fixture(scope="module")
+def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
+    """The lines of both programs in which `mypy --strict` finds errors."""
+    folder = tmp_path_factory.mktemp("typing")
+    for name, text in PROGRAMS.items():
+        (folder / f"{name}.py").write_text(text)
+    options = ["--strict", "--no-warn-unused-ignores", "--no-error-summary", "--hide-error-context"]
+    mypy = [sys.executable, "-m", "mypy", *options, *map(str, folder.iterdir())]
+    done = subprocess.run(mypy, capture_output=True, text=True, check=False, cwd=ROOT)
+    assert done.stderr == ""
+    return {(name, int(line)) for name, line in re.findall(r"(\w+)\.py:(\d+): error: ", done.stdout)}
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_mistakes_are_found(refused: set[tuple[str, int]], name: str) -> None:
+    """mypy reports each line that is marked as wrong, and no other line."""
+    lines = PROGRAMS[name].splitlines()
+    wrong = {number for number, line in enumerate(lines, 1) if line.endswith("# wrong")}
+    assert len(wrong) > 10
+    assert [
+        lines[number - 1] for number in sorted(wrong ^ {line for program, line in refused if program == name})
+    ] == []

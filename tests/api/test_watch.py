@@ -1,0 +1,369 @@
+"""Watches of real dicts: how they begin, what they return, and how they end."""
+
+from __future__ import annotations
+
+import gc
+import signal
+import threading
+import warnings
+import weakref
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import Change, ClosedError, EncodingError, Event, HistoryLost, Options, ReplicatedDict, Watch
+from replidict.api.watch import ANY
+from tests.api.test_dict import QUICK
+from tests.api.test_lifecycle import in_child, raised_by
+from tests.support.clusters import Dict, alone, wait_until
+
+PATIENCE = 60.0  # seconds
+FORGETFUL = Options(history_entries=10)
+
+
+@pytest.fixture(params=["own", "attached"])
+def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    with alone(tmp_path / "alone", request.param, options=QUICK, timeout=PATIENCE) as opened:
+        yield opened
+
+
+def rest(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:
+    return list(iter(lambda: watch.next(0), None))
+
+
+def fold(state: dict[Any, Any], changes: list[Change[Any, Any]]) -> dict[Any, Any]:
+    """Apply changes to a dict, and check their previous values."""
+    for change in changes:
+        if change.kind == "snapshot":
+            state.clear()
+        for event in change.events:
+            assert change.kind == "snapshot" or event.previous == state.get(event.key)
+            if event.kind == "set":
+                state[event.key] = event.value
+            else:
+                del state[event.key]
+    return state
+
+
+def test_each_change_once_in_order_with_the_value_before(d: Dict) -> None:
+    """A watch reports every kind of change, with the value and the previous value, in one `Change` for each command."""
+    d["old"] = 0
+    with d.watch() as watch:
+        assert watch.revision == d.revision == 1
+        assert d.set("a", 1) == 2
+        d.setdefault("b", [1])
+        d.setdefault("b", [2])  # changes nothing
+        assert d.add("a", 5) is False  # nor does this
+        assert d.compare_and_set("a", 1, 2)
+        assert d.replace("a", 3, revision=4)
+        d.update({"a": 4, "c": 1})
+        assert d.pop("a") == 4
+        d.popitem()
+        del d["b"]
+        d.update({})
+        d.clear()
+        seen = rest(watch)
+    assert [(change.revision, change.kind) for change in seen] == [(number, "changes") for number in range(2, 11)]
+    assert [tuple(event[:4] for event in change.events) for change in seen] == [
+        (("set", "a", 1, None),),
+        (("set", "b", [1], None),),
+        (("set", "a", 2, 1),),
+        (("set", "a", 3, 2),),
+        (("set", "a", 4, 3), ("set", "c", 1, None)),
+        (("delete", "a", None, 4),),
+        (("delete", "c", None, 1),),
+        (("delete", "b", None, [1]),),
+        (("delete", "old", None, 0),),
+    ]
+    assert all(event.revision == change.revision for change in seen for event in change.events)
+
+
+def test_one_key_or_a_prefix(d: Dict) -> None:
+    """A watch of a key or a prefix returns only the changes that it covers. Keys are equal if they are equal in a
+    dict."""
+    with d.watch(1) as one, d.watch(prefix="a/") as some, d.watch(prefix="") as texts:
+        d[True] = "x"
+        d.update({"a/1": 1, "b": 2, "a/2": 3, 1.0: "y"})
+        del d[1]
+        assert [change.events for change in rest(one)] == [
+            (Event("set", True, "x", None, 1),),
+            (Event("set", True, "y", "x", 2),),
+            (Event("delete", True, None, "y", 3),),
+        ]
+        assert [[event.key for event in change.events] for change in rest(some)] == [["a/1", "a/2"]]
+        assert [[event.key for event in change.events] for change in rest(texts)] == [["a/1", "b", "a/2"]]
+
+
+def test_there_are_no_patterns(d: Dict) -> None:
+    """A key or a prefix that looks like a pattern causes a warning that names the prefix to use, unless there is such a
+    key."""
+    d["job/1"] = 1
+    with pytest.warns(UserWarning, match=r"write watch\(prefix='job/'\)") as warned:
+        d.watch("job/*").close()
+    assert warned[0].filename == __file__
+    with pytest.warns(UserWarning, match=r"write watch\(prefix='job/'\)"):
+        d.watch("job/").close()
+    with pytest.warns(UserWarning, match="write 'job/'"):
+        d.watch(prefix="job/*").close()
+    with pytest.warns(UserWarning, match="write 'job/'"):
+        assert d.scan("job/*") == []
+    d["job/*"] = 2  # there is such a key now
+    d.watch("job/*").close()
+    assert d.scan("job/*") == [("job/*", 2)]
+
+
+def test_what_was_acknowledged_can_be_read_at_once(d: Dict) -> None:
+    """When a write returns, its change can already be read on this node. The `revision` of a watch advances even if
+    there is no change for it."""
+    with d.watch() as all_keys, d.watch("other") as other:
+        for number in range(300):
+            revision = d.set("k", number)
+            change = all_keys.next(0)
+            assert change is not None and change.revision == revision == all_keys.revision
+            assert other.next(0) is None and other.revision == revision
+        assert all_keys.next(0) is None
+
+
+def test_next_waits_for_a_change_and_no_longer(d: Dict) -> None:
+    """`next` returns as soon as there is a change, or None if there is none within the timeout."""
+    with d.watch("k") as watch:
+        assert watch.next(0.01) is None
+        threading.Timer(0.05, d.set, ("k", 1)).start()
+        change = watch.next(PATIENCE)
+        assert change is not None and change.events[0].value == 1
+        for wrong in (-1, "1", True, float("nan")):
+            with pytest.raises(ValueError, match="timeout"):
+                watch.next(wrong)  # type: ignore[arg-type]
+
+
+def test_arguments_are_checked(d: Dict) -> None:
+    """Invalid arguments raise an error that names them, and leave no watch open."""
+    for arguments in (
+        {"prefix": 1}, {"key": "a", "prefix": "b"}, {"after": -1}, {"after": True}, {"after": "1"}, {"after": 2**63},
+        {"after": 1, "snapshot": True},
+    ):  # fmt: skip
+        with pytest.raises(ValueError, match=r"prefix|after"):
+            d.watch(**arguments)
+    with pytest.raises(EncodingError):
+        d.watch([])
+    assert d.status().watchers == 0
+    with d.watch(), d.watch("a"):
+        assert d.status().watchers == 2
+    assert d.status().watchers == 0
+
+
+def test_a_snapshot_and_what_follows_have_no_gap(d: Dict) -> None:
+    """A watch that begins with a snapshot while others write gets every later change, with the right previous
+    values."""
+    stop = threading.Event()
+
+    def write(name: int) -> None:
+        number = 0
+        while not stop.is_set():
+            number += 1
+            d.update({(name, number % 7): number, "both": (name, number)})
+            d.pop((name, number % 5), None)
+
+    threads = [threading.Thread(target=write, args=(name,)) for name in range(2)]
+    for thread in threads:
+        thread.start()
+    watches = [d.watch(snapshot=True) for _ in range(20)]
+    wait_until(lambda: d.revision > watches[-1].revision + 50, "there are more writes")
+    stop.set()
+    for thread in threads:
+        thread.join()
+    for watch in watches:
+        seen = rest(watch)
+        assert [change.kind for change in seen] == ["snapshot"] + ["changes"] * (len(seen) - 1)
+        assert fold({}, seen) == d.snapshot()
+        assert [change.revision for change in seen] == list(range(seen[0].revision, d.revision + 1))
+        watch.close()
+    with d.watch("both", snapshot=True) as watch:
+        assert rest(watch)[0].events[0][:3] == ("set", "both", d["both"])
+    with d.watch("absent", snapshot=True) as watch:
+        assert rest(watch)[0].events == ()
+
+
+def test_closing_a_watch_ends_it(d: Dict) -> None:
+    """If a watch is closed, iteration ends without an error, even if it is waiting in another thread. `next` raises
+    `ClosedError`."""
+    watch = d.watch()
+    d["a"] = 1
+    found: list[Any] = []
+    thread = threading.Thread(target=lambda: found.extend(watch))
+    thread.start()
+    wait_until(lambda: bool(found), "the iteration has begun")
+    watch.close()
+    thread.join(PATIENCE)
+    assert len(found) == 1
+    assert list(watch) == []
+    with pytest.raises(ClosedError, match="watch is closed"):
+        watch.next()
+    watch.close()
+    assert "closed" in repr(watch)
+
+
+def test_closing_the_dict_ends_watches(tmp_path: Path) -> None:
+    """If the dict is closed, iteration and `next` raise `ClosedError`, even if they are waiting, and no new watch can
+    be opened."""
+    d: Dict = ReplicatedDict(tmp_path / "d")
+    watch, other = d.watch(), d.watch("k")
+    with ThreadPoolExecutor(2) as pool:
+        reading: list[Future[Any]] = [pool.submit(watch.next), pool.submit(lambda: list(other))]
+        wait(reading, 0.05)  # until both are waiting
+        d.close()
+        assert [type(each.exception(PATIENCE)) for each in reading] == [ClosedError] * 2
+    for read in (watch.next, lambda: next(other), d.watch):
+        with pytest.raises(ClosedError, match="ReplicatedDict is closed"):
+            read()
+    watch.close()
+    other.close()
+
+
+def test_a_forgotten_watch_is_named_and_ends(d: Dict) -> None:
+    """A watch that is dropped without being closed causes a `ResourceWarning` that names it, unless its dict is
+    closed."""
+    watch: Watch[Any, Any] = d.watch("settings")
+    gone = weakref.ref(watch)
+    assert watch.next(0) is None
+    with pytest.warns(ResourceWarning, match="'settings'.* was not closed"):
+        del watch
+    gc.collect()
+    assert gone() is None and d.status().watchers == 0
+    closed = d.watch()
+    closed.close()
+    of_closed = d.watch()
+    d.close()
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        del closed, of_closed
+        gc.collect()
+
+
+def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
+    """A signal handler can open other watches, and close the one for which the main thread is waiting."""
+    watch = d.watch()
+
+    def handle(*_: object) -> None:
+        with d.watch(snapshot=True) as other:
+            assert other.next(PATIENCE) is not None
+        watch.close()
+
+    before = signal.signal(signal.SIGALRM, handle)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        assert list(watch) == []
+    finally:
+        signal.signal(signal.SIGALRM, before)
+
+
+def test_a_forked_child_has_no_watch(d: Dict) -> None:
+    """In a forked child, a watch of the parent's dict raises `ClosedError`, as the dict does, and does not just end."""
+    with d.watch() as watch:
+        assert in_child(lambda: raised_by(lambda: list(watch))) == repr(ClosedError)
+        d["a"] = 1
+        assert watch.next(PATIENCE) is not None
+
+
+def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:
+    """If changes were dropped before a watch has read them, each read raises `HistoryLost`, which says where to
+    continue. With `resync`, the watch returns a snapshot instead."""
+    with Dict(tmp_path, options=FORGETFUL) as d, d.watch() as plain, d.watch(resync=True) as again:
+        for number in range(25):
+            d[number % 4] = number
+        for _ in range(2):
+            with pytest.raises(HistoryLost, match="resync=True") as lost:
+                plain.next(0)
+        assert (lost.value.oldest, lost.value.current) == (15, 25)
+        assert isinstance(lost.value, LookupError)
+        with d.watch(after=lost.value.oldest) as later:
+            assert [change.revision for change in rest(later)] == list(range(16, 26))
+        with pytest.raises(HistoryLost):
+            d.watch(after=lost.value.oldest - 1)
+        changes = rest(again)
+        assert [(change.revision, change.kind) for change in changes] == [(25, "snapshot")]
+        with d.watch(after=0, resync=True) as late:
+            assert fold({}, rest(late)) == fold({}, changes) == d.snapshot()
+        d["more"] = 1
+        assert [change.revision for change in rest(again)] == [26]
+
+
+def test_a_revision_of_another_cluster(d: Dict) -> None:
+    """If a watch continues after a revision that this cluster never had, it raises `HistoryLost`, or returns a snapshot
+    with `resync`."""
+    d["a"] = 1
+    beyond = d.status().revision + 1000
+    with d.watch(after=beyond) as watch, pytest.raises(HistoryLost, match="from another cluster"):
+        next(watch)
+    with d.watch(after=beyond, resync=True) as watch:
+        assert next(watch).kind == "snapshot"
+        d["a"] = 2
+        assert next(watch).events[0].value == 2
+
+
+def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
+    """After a clean restart, a watch can continue after the last revision, and still gets the previous value."""
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        revision = d.set("k", 4)
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d, d.watch(after=revision) as watch:
+        d["k"] = 5
+        assert [change.events[0][:4] for change in rest(watch)] == [("set", "k", 5, 4)]
+
+
+def test_values_are_decoded_by_the_reader(tmp_path: Path) -> None:
+    """Values are decoded in the thread that reads the watch, separately for each watch. A value that can't be decoded
+    raises an error, and its change is not skipped."""
+    decoded: list[threading.Thread] = []
+
+    class Codec:
+        broken = False
+
+        def encode(self, value: Any) -> bytes:
+            return str(value).encode()
+
+        def decode(self, data: bytes) -> list[str]:
+            if self.broken:
+                raise EncodingError("not on this machine")
+            decoded.append(threading.current_thread())
+            return [data.decode()]
+
+    codec = Codec()
+    with ReplicatedDict[Any, Any](tmp_path / "d", codec=codec) as d, d.watch() as one, d.watch() as two:
+        d["k"] = "x"
+        codec.broken = True
+        with pytest.raises(EncodingError):
+            one.next(0)
+        codec.broken = False
+        values = [change.events[0].value for watch in (one, two) if (change := watch.next(0))]
+        assert values == [["x"], ["x"]] and values[0] is not values[1]
+        assert set(decoded) == {threading.current_thread()}
+
+
+@pytest.mark.parametrize("key", [ANY, "k0"], ids=["all", "one key"])
+def test_a_snapshot_that_nobody_takes_hides_no_loss(tmp_path: Path, key: Any) -> None:
+    """If changes are dropped before a watch has returned its snapshot, it then raises `HistoryLost`, and does not skip
+    them."""
+    with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
+        d["k0"] = 0
+        with d.watch(key, snapshot=True) as watch:
+            for number in range(50):
+                d[f"k{number}"] = number
+            change = watch.next(0)
+            assert change is not None and change.kind == "snapshot" and len(change.events) == 1
+            with pytest.raises(HistoryLost):
+                watch.next(0)
+
+
+def test_a_snapshot_counts_once_it_is_returned(tmp_path: Path) -> None:
+    """The `revision` of a watch does not include the first snapshot until this has been returned."""
+    with ReplicatedDict[str, int](tmp_path / "d", options=FORGETFUL) as d:
+        for number in range(25):
+            d["k"] = number
+        for arguments, before in (({"after": 3, "resync": True}, 3), ({"snapshot": True}, 0)):
+            with d.watch(**arguments) as watch:
+                assert watch.revision == before
+                next(watch)
+                assert watch.revision == 25

@@ -1,0 +1,78 @@
+"""Run a campaign: load a cluster of real processes for minutes, inject faults, then check the results.
+
+    python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
+
+NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers. Prints
+each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken; `violations` in the summary
+says which one, and how.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import sys
+import tempfile
+from importlib import import_module
+from pathlib import Path
+
+Option = tuple[str, object, str | None]
+"""A flag, its default and its help."""
+
+SECONDS: Option = ("--seconds", 120.0, None)
+SEED: Option = ("--seed", random.SystemRandom().randrange(10**6), None)
+CAMPAIGNS: dict[str, list[Option]] = {
+    "writes": [SECONDS, SEED, ("--nodes", 3, None)],
+    "watch": [SECONDS, SEED],
+    "expiry": [SECONDS],
+    "locks": [SECONDS, SEED],
+    "transactions": [SECONDS, SEED],
+    "increment": [SECONDS, SEED],
+    "jobs": [SECONDS, SEED],
+    "workers": [
+        SECONDS,
+        ("--workers", 4, "on each of the three hosts"),
+        ("--every", 5.0, "seconds between two kills on a host"),
+        ("--within", 3.0, "seconds until all workers are served again"),
+        ("--clients", 6, "of each host"),
+        ("--pause", 0.05, "seconds of each client between two requests"),
+    ],
+    "growth": [
+        SEED,
+        ("--most", 5, "nodes that the cluster grows to"),
+        ("--left", 3, "nodes that it shrinks to"),
+        ("--stall", 3.0, "seconds that a write may take"),
+    ],
+    "shared": [
+        SECONDS,
+        SEED,
+        ("--within", 3.0, "seconds that a call may take"),
+        ("--node-within", 1.5, "... after the node was killed"),
+    ],
+    "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
+}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    subparsers = parser.add_subparsers(dest="name", required=True)
+    for name, flags in CAMPAIGNS.items():
+        one = subparsers.add_parser(name)
+        for flag, default, meaning in flags:
+            one.add_argument(flag, type=type(default), default=default, help=meaning)
+        one.add_argument("--json", type=Path, default=None, help="write the summary to this file, too")
+    options = vars(parser.parse_args())
+    name, file = options.pop("name"), options.pop("json")
+    print(f"{name}: {options}", flush=True)
+    with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory:
+        found = import_module(f"tests.chaos.{name}").run(Path(directory), **options)
+    text = json.dumps({"campaign": name, **found}, indent=2)
+    print(text)
+    if file is not None:
+        file.write_text(text + "\n")
+    return 1 if found["violations"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

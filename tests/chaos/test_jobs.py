@@ -1,0 +1,26 @@
+"""The job campaign: its checker finds errors, and a short run on real processes finds none."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.chaos import jobs
+
+pytestmark = pytest.mark.slow
+
+
+def test_wrong_jobs_and_entries_are_found() -> None:
+    """The checker finds a job that is lost, done twice, or done but still queued, and wrong entries of the stream."""
+    assert jobs.check_done({"a", "b"}, ["a"], ["b"]) == []
+    for done, left in ((["a", "a", "b"], []), (["a"], []), (["a", "b"], ["b"])):
+        assert jobs.check_done({"a", "b"}, done, left)
+    assert jobs.check_stream({1: "a"}, {1: "a", 2: "b"}) == []
+    assert jobs.check_stream({1: "a"}, {2: "a"}) and jobs.check_stream({1: "a"}, {1: "b"})
+
+
+def test_jobs_are_done_once_while_nodes_die(tmp_path: Path) -> None:
+    """Every job is done exactly once, although a node and then the leader are killed."""
+    found = jobs.run(tmp_path, seconds=0, seed=1, plan=["kill one", "kill the leader"])
+    assert found["violations"] == [] and found["jobs"] > 0 and found["entries"] > 0

@@ -1,0 +1,37 @@
+"""Extracts earlier releases from the project's Git history, to test them together with the current one."""
+
+from __future__ import annotations
+
+import atexit
+import io
+import subprocess
+import tarfile
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+COMMITS = {
+    "0.1.0": "af5eedd3621db58706333cb5df7ae56c7ad8b3b5",
+    "0.2.0": "1ddcfdf92f0bd83a9ff632ce5cf565be465edc06",
+}
+ROOT = Path(__file__).parents[2]
+
+
+@cache
+def sources(release: str) -> Path:
+    """Return a directory with the sources and tests of a release. If the release is not in the Git history, skip the
+    test."""
+    try:
+        archived = subprocess.run(
+            ["git", "archive", COMMITS[release], "replidict", "tests"], cwd=ROOT, capture_output=True, check=True
+        )
+    except (OSError, subprocess.CalledProcessError) as error:
+        why = getattr(error, "stderr", b"").decode(errors="replace").strip() or str(error)
+        pytest.skip(f"release {release} (commit {COMMITS[release][:7]}) is not in this copy's history: {why}")
+    folder = TemporaryDirectory(prefix=f"replidict-{release}-")
+    atexit.register(folder.cleanup)
+    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as tar:
+        tar.extractall(folder.name, filter="data")
+    return Path(folder.name)

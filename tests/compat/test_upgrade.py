@@ -1,0 +1,298 @@
+"""Upgrades a cluster from release 0.2.0 to the current one, and runs both releases side by side, in real processes.
+
+The old releases come from the project's history. The current nodes are told that `pop` needs the current feature level,
+so it stands for whatever that level adds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import pytest
+
+from replidict.storage.directory import FILE_NAME
+from replidict.version import LEVEL, __version__
+from tests.compat import old_release
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
+
+pytestmark = pytest.mark.slow
+
+STANDSTILL = 10.0
+"""The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
+busy."""
+
+
+class Nodes:
+    """The processes of a test."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.made: list[Process] = []
+
+    def new(self, release: str | None, address: str | None = None, peers: Iterable[str] = ()) -> Process:
+        """Return a node that is not started yet. If `release` is None, it will run the current one."""
+        node = Process(self._root / f"n{len(self.made)}", address, peers)
+        node.tree = ROOT if release is None else old_release.sources(release)
+        self.made.append(node)
+        return node
+
+    def cluster(self, addresses: list[str]) -> list[Process]:
+        """Start a cluster of release 0.2.0."""
+        nodes = [self.new("0.2.0", each, [other for other in addresses if other != each]) for each in addresses]
+        start_all(nodes)
+        return nodes
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Iterator[Nodes]:
+    yield (nodes := Nodes(tmp_path))
+    for node in nodes.made:
+        node.kill()
+
+
+def upgrade(node: Process, *, kill: bool) -> None:
+    if kill:
+        node.kill()
+    else:
+        node.close()
+    node.tree = ROOT
+    start_all([node])
+    node.do("have_pop_need_the_present_level")
+
+
+class Load:
+    """Writes and increments through every running node, one call at a time on each, and records what was
+    acknowledged."""
+
+    def __init__(self, nodes: list[Process]) -> None:
+        self.acknowledged: dict[str, int] = {}
+        self.incremented, self.doubtful = 0, 0
+        self.longest_standstill = 0.0
+        self._last = time.monotonic()
+        self._mutex = threading.Lock()
+        self._over = threading.Event()
+        self._threads = [threading.Thread(target=self._write, args=(number, node)) for number, node in enumerate(nodes)]
+
+    def _write(self, number: int, node: Process) -> None:
+        count = 0
+        while not self._over.is_set():
+            count += 1
+            answer = node.call("set", f"{number}-{count}", count)
+            added = node.call("increment", "sum")
+            now = time.monotonic()
+            with self._mutex:
+                self.incremented += added.ok
+                self.doubtful += not (added.ok or added.surely_not)
+                if answer.ok:
+                    self.acknowledged[f"{number}-{count}"] = count
+                    self.longest_standstill = max(self.longest_standstill, now - self._last)
+                    self._last = now
+            if not answer.ok:
+                self._over.wait(0.05)  # its process is being replaced
+
+    def __enter__(self) -> Load:
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._over.set()
+        for thread in self._threads:
+            thread.join(120)
+
+
+def wait_until_raised(*nodes: Process) -> None:
+    wait_until(lambda: all(node.status()["feature_level"] == LEVEL for node in nodes), "the level is raised")
+
+
+def refused(node: Process) -> str:
+    """Return the error of a write that needs the current feature level."""
+    answer = node.call("pop", "no such key", None)
+    assert answer.error == "NotCommitted", answer
+    return answer.message
+
+
+@pytest.mark.parametrize("leader_first", [True, False], ids=["leader first", "leader last"])
+def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first: bool) -> None:
+    """While old and new nodes run side by side, no acknowledged write is lost, all copies are equal, and writes stop
+    for no longer than an election takes. Until the last node is upgraded, writes that the old nodes don't know are
+    refused, and the error names these nodes and their release. After that, they work on every node."""
+    nodes = make.cluster(own_addresses(3))
+    first = leader(nodes)
+    order = [first, *(node for node in nodes if node is not first)]
+    if not leader_first:
+        order.reverse()
+    with Load(nodes) as load:
+        for number, node in enumerate(order):
+            upgrade(node, kill=number != 1)
+            old = order[number + 1 :]
+            for new in order[: number + 1] if old else []:
+                text = refused(new)
+                assert any(f"{each.address} runs replidict 0.2.0" in text for each in old), text
+                assert new.status()["feature_level"] == LEVEL - 1
+        wait_until_raised(*nodes)
+        for node in nodes:
+            assert node.do("pop", "no such key", "nothing") == "nothing"
+        acknowledged = len(load.acknowledged)
+        wait_until(lambda: len(load.acknowledged) > acknowledged + 100, "writes go on")
+    assert load.longest_standstill < STANDSTILL
+    found = equal_copies(nodes)
+    assert load.acknowledged.items() <= found.items()
+    assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
+    for node in nodes:
+        node.close()
+    start_all(nodes)
+    assert equal_copies(nodes) == found
+    assert {node.status()["feature_level"] for node in nodes} == {LEVEL}
+
+
+def test_until_the_level_is_raised_the_old_release_may_be_put_back(make: Nodes) -> None:
+    """As long as the feature level has not been raised, upgraded nodes can go back to the old release and keep their
+    data."""
+    nodes = make.cluster(own_addresses(3))
+    nodes[0].do("set", "k", 1)
+    for node in nodes[:2]:
+        upgrade(node, kill=False)
+    nodes[1].do("set", "k", 2)
+    for node in nodes[:2]:
+        node.close()
+        node.tree = old_release.sources("0.2.0")
+        start_all([node])
+    nodes[2].do("set", "k", 3)
+    assert equal_copies(nodes) == {"k": 3}
+
+
+def image(path: Path) -> dict[str, str]:
+    """Return the hashes of the files in a directory, without the lock and the files that SQLite makes anew each
+    time."""
+    names = (FILE_NAME, f"{FILE_NAME}-wal", "mark")
+    return {name: hashlib.sha256((path / name).read_bytes()).hexdigest() for name in names if (path / name).exists()}
+
+
+@pytest.mark.parametrize("release", old_release.COMMITS)
+@pytest.mark.parametrize("kill", [True, False], ids=["killed", "closed"])
+def test_a_downgrade_is_refused(make: Nodes, kill: bool, release: str) -> None:
+    """An old release refuses to open a directory after the feature level was raised. The error says why, and the files
+    stay unchanged, so the current release can open them again."""
+    node = make.new(release)
+    node.start()
+    node.do("set", "k", 1)
+    node.close()
+    node.tree = ROOT
+    node.start()
+    wait_until_raised(node)
+    node.do("set", "k", 2)
+    node.do("set", "large", "x" * 100_000)
+    node.kill() if kill else node.close()
+    before = image(node.path)
+    node.tree = old_release.sources(release)
+    with pytest.raises(Refused, match=r"StorageError: .*a newer release of replidict wrote it"):
+        node.start()
+    assert image(node.path) == before
+    node.tree = ROOT
+    node.start()
+    assert node.snapshot() == {"k": 2, "large": "x" * 100_000}
+    node.close()
+
+
+def command(tree: Path, node: Process, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", "replidict", *arguments, "--node", str(node.address)], cwd=tree, capture_output=True,
+        env={**os.environ, "PYTHONPATH": str(tree)}, text=True, check=False,
+    )  # fmt: skip
+
+
+def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> None:
+    """The `replidict` command of either release can read from nodes of either release, and write to them."""
+    nodes = make.cluster(own_addresses(2))
+    upgrade(nodes[1], kill=False)
+    for tree in (ROOT, old_release.sources("0.2.0")):
+        for node in nodes:
+            said = [
+                command(tree, node, *arguments)
+                for arguments in (["status"], ["members"], ["set", "k", "v", "--ttl", "900"], ["get", "k"])
+            ]
+            assert [each.returncode for each in said] == [0] * 4, said
+            assert f"level {LEVEL - 1}" in said[0].stdout and "0.2.0" in said[1].stdout
+            assert str(nodes[0].address) in said[1].stdout and str(nodes[1].address) in said[1].stdout
+            assert nodes[1].do("ttl", "k") > 800
+
+
+def test_the_first_release_must_be_upgraded(make: Nodes) -> None:
+    """A node of release 0.1.0 can't join this release, its command can't read the status, and both errors say why."""
+    (here, there) = own_addresses(2)
+    node, old = make.new(None, here), make.new("0.1.0", there)
+    old.join(here)
+    start_all([node])
+    told = "runs replidict 0.1.0, .* talks to 0.2.0 and later: upgrade it"
+    with pytest.raises(Refused, match=told):
+        old.start()
+    assert re.search(told, command(old.tree, node, "status").stderr)
+
+
+def test_members_that_are_known_by_another_spelling(make: Nodes) -> None:
+    """Release 0.2.0 kept addresses as they were written. Its nodes can be upgraded one by one with another spelling of
+    the same addresses, and removed under any spelling."""
+    ports = [address.rpartition(":")[2] for address in free_addresses(3)]
+    nodes = make.cluster([f"[0:0::1]:{port}" for port in ports])
+    for number, node in enumerate(nodes):
+        node.known_as(f"[::1]:{ports[number]}", [f"[::1]:{port}" for port in ports])
+        upgrade(node, kill=False)
+        nodes[2].do("set", "k", number)
+        assert equal_copies(nodes) == {"k": number}
+        nodes[number].do("transfer_leadership", f"[::1]:{ports[2]}")
+        assert leader(nodes) is nodes[2]
+    nodes[0].do("remove_peer", f"[0::1]:{ports[1]}")
+    assert len(nodes[0].do("members")) == 2
+
+
+def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
+    """A node of an old release can't join after the feature level was raised, and the error says what to do. Once
+    upgraded, it can join with the same directory."""
+    nodes = make.cluster(own_addresses(3))
+    for node in nodes:
+        upgrade(node, kill=False)
+    wait_until_raised(nodes[0])
+    newcomer = make.new("0.2.0", own_addresses(1)[0])
+    newcomer.join(str(nodes[0].address))
+    with pytest.raises(Refused, match=f"{newcomer.address} runs replidict 0.2.0.*level {LEVEL}: upgrade replidict"):
+        newcomer.start()
+    newcomer.tree = ROOT
+    start_all([newcomer])
+    nodes[0].do("set", "k", 1)
+    assert equal_copies([*nodes, newcomer]) == {"k": 1}
+
+
+def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> None:
+    """A new node can join through an old member, and an old node through a new member. The feature level is not raised
+    before all nodes are upgraded."""
+    nodes = make.cluster(own_addresses(2))
+    upgrade(nodes[1], kill=False)
+    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, "0.2.0")]
+    for joiner, member in zip(joiners, nodes, strict=True):
+        joiner.join(str(member.address))
+        start_all([joiner])
+    everybody = [*nodes, *joiners]
+    nodes[0].do("set", "k", 1)
+    assert equal_copies(everybody) == {"k": 1}
+    upgrade(nodes[0], kill=False)
+    assert f"{joiners[1].address} runs replidict 0.2.0" in refused(nodes[0])
+    new = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
+    new[str(joiners[1].address)] = "0.2.0"
+    wait_until(lambda: releases(nodes[0]) == new, "the leader has met everybody")
+    upgrade(joiners[1], kill=True)
+    wait_until_raised(*everybody)
+    assert equal_copies(everybody) == {"k": 1}
+
+
+def releases(node: Process) -> dict[str, str]:
+    return {address: release for address, _, release in node.do("members")}

@@ -1,0 +1,71 @@
+"""The test suites of the libraries that `replidict.contrib` adapts to. They are in the source packages of the installed
+releases, but not in their wheels.
+
+`python -m tests.contrib.foreign_suites` downloads them (`make foreign-suites`).
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import tarfile
+import tempfile
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.serving import ROOT
+
+FOLDER = ROOT / ".venv" / "foreign-suites"
+PACKAGES = ["django", "apscheduler", "cachelib", "limits"]
+
+
+def _place(package: str) -> Path:
+    return FOLDER / f"{package}-{version(package)}"
+
+
+def fetch(package: str) -> None:
+    """Download the tests of a package, unless they are there already."""
+    if _place(package).exists():
+        return
+    with tempfile.TemporaryDirectory() as scratch:
+        wanted = f"{package}=={version(package)}"
+        arguments = ["--quiet", "--no-deps", "--no-binary", ":all:", "--dest", scratch, wanted]
+        subprocess.run([sys.executable, "-m", "pip", "download", *arguments], check=True)
+        (source,) = Path(scratch).iterdir()
+        fresh = Path(scratch) / "tests"
+        with tarfile.open(source) as archive:
+            archive.extractall(fresh, filter="data")
+        (root,) = fresh.iterdir()
+        _place(package).mkdir(parents=True)
+        (root / "tests").rename(_place(package) / "tests")
+
+
+def folder_with_tests_of(package: str) -> Path:
+    """Return the folder that has a package's tests in `tests`. If they were not downloaded, skip the calling test."""
+    if not _place(package).exists():
+        pytest.skip(f"the source package of {package} is not here: make foreign-suites")
+    return _place(package)
+
+
+def run(script: str, *arguments: str | Path, cwd: Path = ROOT) -> subprocess.Popen[str]:
+    """Start a suite in a process of its own. `script` is one of the modules in this folder, which prints the
+    outcome."""
+    command = [sys.executable, "-m", script, *map(str, arguments)]
+    return subprocess.Popen(command, cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def outcome(process: subprocess.Popen[str]) -> dict[str, Any]:
+    """Wait for a suite. Returns the number of tests, and the names of those that failed or were skipped."""
+    out, err = process.communicate(timeout=300)
+    assert out, err
+    found: dict[str, Any] = json.loads(out.splitlines()[-1])
+    return found | {"text": out + err}
+
+
+if __name__ == "__main__":
+    for each in PACKAGES:
+        fetch(each)

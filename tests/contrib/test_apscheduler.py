@@ -1,0 +1,381 @@
+"""The job store for APScheduler: APScheduler's own tests, and what the store promises beyond them."""
+
+from __future__ import annotations
+
+import datetime as dt
+import logging
+import queue
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+from apscheduler.events import EVENT_JOB_EXECUTED
+from apscheduler.job import Job
+from apscheduler.jobstores.base import JobLookupError
+from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.triggers.base import BaseTrigger
+from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
+from apscheduler.triggers.combining import AndTrigger, OrTrigger
+from apscheduler.triggers.cron import CronTrigger
+from apscheduler.triggers.date import DateTrigger
+from apscheduler.triggers.interval import IntervalTrigger
+
+from replidict import (
+    ClosedError,
+    DecodingError,
+    DiskFull,
+    EncodingError,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplicatedDict,
+)
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.machine.codec import DEFAULT_CODEC
+from replidict.testing import Cluster, fail_next
+from tests.contrib.test_opened import results_of
+
+pytestmark = pytest.mark.slow
+
+Dict = ReplicatedDict[str, Any]
+
+WITHIN = 30.0
+BERLIN = ZoneInfo("Europe/Berlin")
+NOW = dt.datetime(2026, 2, 27, 13, 30, 7, tzinfo=BERLIN)
+PAST = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
+
+
+class Thing:
+    """An object that can't be encoded."""
+
+    def method(self) -> None:
+        """A method that a job may call."""
+
+
+def nothing(*arguments: object, **named: object) -> None:
+    """The function of most jobs here."""
+
+
+class Older:
+    """The codec of a machine that can't decode jobs with "unknown here" in them, until `updated` is set."""
+
+    updated = False
+    encode = staticmethod(DEFAULT_CODEC.encode)
+
+    def decode(self, data: bytes) -> Any:
+        if b"unknown here" in data and not self.updated:
+            raise ValueError("no such time zone")
+        return DEFAULT_CODEC.decode(data)
+
+
+def job(name: str, **options: Any) -> Job:
+    """Return a job that is in no store. By default, it runs every hour and is overdue."""
+    hourly = IntervalTrigger(hours=1, timezone="UTC")
+    defaults: dict[str, Any] = {"func": nothing, "trigger": hourly, "next_run_time": PAST, "misfire_grace_time": None}
+    stopped = BackgroundScheduler(timezone="UTC")
+    return stopped.add_job(id=name, name=name, coalesce=True, max_instances=1, **defaults | options)
+
+
+@contextmanager
+def scheduler_with(store: ReplidictJobStore) -> Iterator[tuple[BackgroundScheduler, queue.Queue[str]]]:
+    """A running scheduler, and the ids of the jobs that it has run."""
+    scheduler, ran = BackgroundScheduler(timezone="UTC"), queue.Queue[str]()
+    scheduler.add_listener(lambda event: ran.put(event.job_id), EVENT_JOB_EXECUTED)
+    scheduler.add_jobstore(store)
+    scheduler.start()
+    try:
+        yield scheduler, ran
+    finally:
+        if scheduler.running:
+            scheduler.shutdown()
+
+
+def test_the_tests_of_apscheduler(tmp_path: Path) -> None:
+    """APScheduler's tests of job stores pass, with pickle and without it, except that bound methods need pickle."""
+    cases = results_of("apscheduler", tmp_path)
+    bad = {name: text for name, text in cases if text}
+    need_pickle = {f"test_add_callable_instance_method_job[plain-{zone}]" for zone in ("pytz", "zoneinfo")}
+    assert set(bad) == need_pickle and all("pickle=True" in text for text in bad.values()), bad
+    assert len(cases) >= 96
+
+
+TRIGGERS: list[BaseTrigger] = [
+    DateTrigger(NOW),
+    IntervalTrigger(minutes=7, start_date=NOW, end_date=NOW + dt.timedelta(days=1), jitter=None),
+    IntervalTrigger(days=1, timezone=dt.timezone(dt.timedelta(hours=5, minutes=30)), start_date=NOW),
+    CronTrigger(timezone=BERLIN),
+    CronTrigger(day="last", hour="*/7", minute="5-40/9,55", timezone=BERLIN),
+    CronTrigger(day="1st mon,3rd fri", month="feb-apr", timezone=BERLIN, end_date=NOW + dt.timedelta(days=900)),
+    CronTrigger(year="2027", week="9", day_of_week="mon-fri", second="*/30", timezone="UTC"),
+    CalendarIntervalTrigger(months=1, hour=3, minute=30, start_date=dt.date(2026, 1, 31), timezone=BERLIN),
+    AndTrigger([CronTrigger(hour=9, timezone=BERLIN), OrTrigger([CronTrigger(hour=9, minute=0, timezone=BERLIN)])]),
+    OrTrigger([CronTrigger(hour=9, timezone=BERLIN), DateTrigger(NOW + dt.timedelta(hours=3))]),
+]
+
+
+@pytest.mark.parametrize("trigger", TRIGGERS, ids=str)
+def test_triggers_need_no_pickle(replidict_dict: Dict, trigger: BaseTrigger) -> None:
+    """Each of APScheduler's triggers is stored without pickle, and the restored one fires at the same times."""
+    store = ReplidictJobStore(replidict_dict)
+    store.add_job(job("it", trigger=trigger, args=(1, "a"), kwargs={"b": [2]}))
+    found = store.lookup_job("it")
+    assert found is not None and (found.args, found.kwargs) == ((1, "a"), {"b": [2]})
+    restored = found.trigger
+    assert type(restored) is type(trigger) and str(restored) == str(trigger)
+    last: dt.datetime | None = None
+    for _ in range(12):
+        fires = trigger.get_next_fire_time(last, last or NOW)
+        assert restored.get_next_fire_time(last, last or NOW) == fires
+        if fires is None:
+            break
+        last = fires
+    assert last is not None
+
+
+def test_jitter_is_kept(replidict_dict: Dict) -> None:
+    """Triggers keep their `jitter`, also within other triggers."""
+    store = ReplidictJobStore(replidict_dict)
+    store.add_job(job("it", trigger=OrTrigger([IntervalTrigger(hours=1, timezone="UTC", jitter=7)], jitter=9)))
+    found: Any = store.lookup_job("it")
+    assert (found.trigger.jitter, found.trigger.triggers[0].jitter) == (9, 7)
+
+
+def test_pickle_is_asked_for(replidict_dict: Dict) -> None:
+    """A job that needs pickle is refused unless the store has `pickle=True`. Other stores neither read pickled jobs nor
+    delete them."""
+    plain, pickling = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict, pickle=True)
+
+    class Own(DateTrigger):
+        """A trigger that the application defines."""
+
+    for refused in (job("it", args=(Thing(),)), job("it", func=Thing().method), job("it", trigger=Own())):
+        with pytest.raises(EncodingError, match=r"the job 'it' can't be stored: .* ReplidictJobStore\(pickle=True\)"):
+            plain.add_job(refused)
+        assert len(replidict_dict) == 0
+    pickling.add_job(job("it", func=Thing().method))
+    pickling.add_job(job("other"))
+    with pytest.raises(DecodingError, match=r"'apscheduler/it' is stored as a pickle"):
+        plain.lookup_job("it")
+    assert plain.get_all_jobs() == [] and len(pickling.get_all_jobs()) == 2
+    plain.add_job(job("third"))
+    assert [each.id for each in pickling.get_all_jobs()] == ["it", "other", "third"]
+
+
+def test_what_can_not_be_restored_here_stays(replidict_dict: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """A job whose function doesn't exist in this process is left for other processes, and logged once."""
+    store = ReplidictJobStore(replidict_dict)
+    store.add_job(job("newer"))
+    store.add_job(job("known", next_run_time=NOW))
+    stored = replidict_dict["apscheduler/newer"]
+    stored["job"]["func"] = "a_later_release:function"
+    replidict_dict["apscheduler/newer"] = stored
+    for _ in range(3):
+        assert [each.id for each in store.get_all_jobs()] == ["known"] and store.get_next_run_time() == NOW
+    assert len(replidict_dict) == 2
+    assert [record.getMessage() for record in caplog.records] == [
+        'Unable to restore job "apscheduler/newer" here -- leaving it'
+    ]
+
+
+def test_a_job_that_can_not_be_decoded_stops_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    """If this machine can't decode one job, the scheduler logs that once, runs the others, and still notices at once
+    when another process adds one. All jobs can be removed."""
+    with Cluster(1, codec=Older()) as cluster:
+        d = cluster[0]
+        other = ReplidictJobStore(d)
+        with scheduler_with(ReplidictJobStore(d, leader="jobs")) as (_, ran):
+            other.add_job(job("unknown here", next_run_time=None))
+            for name in ("one", "two"):
+                other.add_job(job(name, trigger=DateTrigger(PAST)))
+                assert ran.get(timeout=WITHIN) == name
+            assert "unknown here" not in [each.id for each in other.get_all_jobs()]
+        told = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+        assert told == ['Unable to restore job "apscheduler/unknown here" here -- leaving it'] * 2  # one for each store
+        other.remove_all_jobs()
+        assert len(d) == 0
+
+
+def test_a_job_that_can_not_be_decoded_is_tried_again() -> None:
+    """While there is a job that can't be decoded, the scheduler looks for due jobs every minute."""
+    codec, later = Older(), dt.datetime(2100, 1, 1, tzinfo=dt.UTC)
+    with Cluster(1, codec=codec) as cluster:
+        store = ReplidictJobStore(cluster[0])
+        store.add_job(job("unknown here", next_run_time=later))
+
+        def is_tried_again() -> bool:
+            at = store.get_next_run_time()
+            return at is not None and at < dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)
+
+        assert is_tried_again()
+        store.add_job(job("known", next_run_time=later))
+        assert is_tried_again()
+        codec.updated = True
+        assert len(store.get_all_jobs()) == 2 and store.get_next_run_time() == later
+        codec.updated = False
+        assert is_tried_again()
+        store.remove_job("unknown here")
+        assert store.get_next_run_time() == later
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_job_that_can_no_longer_be_decoded_stops_no_other(fails: bool) -> None:
+    """While a job runs, another process changes it so that it can't be decoded here. The other jobs still run, even if
+    the next run time of this one could not be stored before the change."""
+    with Cluster(1, codec=Older()) as cluster:
+        store = ReplidictJobStore(cluster[0])
+        store.add_job(job("first"))
+        (due,) = store.get_due_jobs(NOW)
+        due.next_run_time = NOW
+        if fails:
+            fail_next(cluster[0], NotCommitted)
+            store.update_job(due)
+        ReplidictJobStore(cluster[0]).update_job(job("first", args=("unknown here",)))
+        if not fails:
+            store.update_job(due)
+        store.add_job(job("second"))
+        assert [each.id for each in store.get_due_jobs(NOW)] == ["second"]
+
+
+def test_what_others_have_changed_is_not_undone(replidict_dict: Dict) -> None:
+    """A scheduler that has run a job changes its run time only if nobody else has, and restores no removed job."""
+    late, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
+    for name in ("moved", "removed", "changed", "done", "as it was"):
+        late.add_job(job(name))
+    due = {each.id: each for each in late.get_due_jobs(NOW)}
+    assert len(due) == 5
+
+    moved, changed = other.lookup_job("moved"), other.lookup_job("changed")
+    assert moved is not None and changed is not None
+    moved.next_run_time, changed.args = NOW, ("new",)
+    other.update_job(moved)
+    other.update_job(changed)
+    other.remove_job("removed")
+    other.remove_job("done")
+
+    for name in ("moved", "removed", "changed", "as it was"):
+        due[name].next_run_time = PAST + dt.timedelta(hours=1)
+        late.update_job(due[name])
+    late.remove_job("done")  # after its last run: in the scheduler's loop, a missing job is no error
+    found = {each.id: each for each in other.get_all_jobs()}
+    assert {name: each.next_run_time for name, each in found.items()} == {
+        "moved": NOW, "changed": PAST + dt.timedelta(hours=1), "as it was": PAST + dt.timedelta(hours=1)
+    }  # fmt: skip
+    assert found["changed"].args == ("new",)
+    with pytest.raises(JobLookupError):
+        late.remove_job("done")
+
+
+def test_a_change_does_not_bring_back_a_time(replidict_dict: Dict) -> None:
+    """If a job runs while another process changes it, its new run time is kept, unless the change sets another one."""
+    leader, other = ReplidictJobStore(replidict_dict), ReplidictJobStore(replidict_dict)
+    leader.add_job(job("it"))
+    (due,) = leader.get_due_jobs(NOW)
+    changed = other.lookup_job("it")
+    due.next_run_time = NOW
+    leader.update_job(due)
+    assert changed is not None
+    changed.args = ("new",)
+    other.update_job(changed)
+    found = leader.lookup_job("it")
+    assert found is not None and (found.args, found.next_run_time) == (("new",), NOW)
+    changed.next_run_time = None
+    other.update_job(changed)
+    found = leader.lookup_job("it")
+    assert found is not None and found.next_run_time is None
+
+
+def test_a_job_that_has_run_is_not_due_again(replidict_dict: Dict) -> None:
+    """If a job's next run time can't be stored because the disk is full, nothing is due until it has been."""
+    store = ReplidictJobStore(replidict_dict)
+    store.add_job(job("hourly"))
+    store.add_job(job("once"))
+    hourly, _ = store.get_due_jobs(NOW)
+    hourly.next_run_time = NOW
+    fail_next(replidict_dict, DiskFull("no room"))
+    store.update_job(hourly)
+    fail_next(replidict_dict, OutcomeUnknown)
+    store.remove_job("once")
+    fail_next(replidict_dict, DiskFull("no room"))
+    with pytest.raises(DiskFull, match="no room"):
+        store.get_due_jobs(PAST)
+    assert store.get_due_jobs(PAST) == []
+    assert store.get_next_run_time() == NOW and list(replidict_dict) == ["apscheduler/hourly"]
+
+
+def test_a_node_that_stops_does_not_end_the_scheduler(replidict_dict: Dict) -> None:
+    """If the node stops while a job is handled, only `get_due_jobs` raises an exception. From other methods, it would
+    end APScheduler's thread, and with it the jobs of all other stores."""
+    store = ReplidictJobStore(replidict_dict)
+    store.add_job(job("hourly"))
+    (due,) = store.get_due_jobs(NOW)
+    replidict_dict.close()
+    due.next_run_time = NOW
+    store.update_job(due)
+    again = store.get_next_run_time()
+    assert again is not None and again > dt.datetime.now(dt.UTC)
+    with pytest.raises(ClosedError):
+        store.get_due_jobs(NOW)
+
+
+def test_nothing_is_due_without_a_majority() -> None:
+    """Without a majority, `get_due_jobs` raises an error, so nothing runs, and APScheduler tries again."""
+    with Cluster(3, timeout=3.0) as cluster:
+        store = ReplidictJobStore(cluster[0])
+        store.add_job(job("it"))
+        assert store.get_due_jobs(NOW)
+        cluster.partition({0}, {1, 2})
+        with pytest.raises(ReadTimeout):
+            store.get_due_jobs(NOW)
+
+
+def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
+    """Jobs run only in the leader's scheduler, wherever they were added. When it shuts down, another one takes over."""
+    a, b = (ReplidictJobStore(replidict_cluster[i], leader="jobs") for i in (0, 1))
+    with scheduler_with(a) as (first, ran_first):
+        first.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
+        assert ran_first.get(timeout=WITHIN) == "one"
+        with scheduler_with(b) as (second, ran_second):
+            second.add_job(nothing, "date", run_date=PAST, id="two", misfire_grace_time=None)
+            assert ran_first.get(timeout=WITHIN) == "two"
+            first.add_job(nothing, "interval", hours=1, id="three")
+            first.shutdown()
+            second.add_job(nothing, "date", run_date=PAST, id="four", misfire_grace_time=None)
+            assert ran_second.get(timeout=WITHIN) == "four"
+            assert ran_first.empty() and ran_second.empty()
+            assert second.get_job("three") is not None
+            holder = replidict_cluster[2].leader("jobs")
+            assert holder is None or holder.info == "default"
+
+
+def test_a_store_may_open_its_dict(tmp_path: Path) -> None:
+    """A store that is given the arguments of a dict opens and closes it, even if its scheduler starts again."""
+    store = ReplidictJobStore(path=tmp_path / "jobs", leader="jobs", pickle=True)
+    for _ in range(2):
+        store.start(BackgroundScheduler(timezone="UTC"), "default")
+        store.shutdown()
+    both: list[dict[str, Any]] = [{}, {"d": store._d, "path": tmp_path}]
+    for wrong in both:
+        with pytest.raises(ValueError, match="either a ReplicatedDict, or the arguments"):
+            ReplidictJobStore(**wrong)
+
+
+def test_the_dict_may_be_one_for_coroutines(replidict_dict: Dict) -> None:
+    """A store accepts a dict from `replidict.aio.open`, and refuses what is not a dict."""
+    given: Any = replidict_dict.aio
+    ReplidictJobStore(given).add_job(job("it"))
+    assert list(replidict_dict) == ["apscheduler/it"]
+    wrong: Any
+    for wrong in ("data/jobs", {}):
+        with pytest.raises(TypeError, match=r"is not a ReplicatedDict: give one, .* path="):
+            ReplidictJobStore(wrong)
+
+
+def test_an_interval_goes_on(replidict_dict: Dict) -> None:
+    """A job with an interval runs repeatedly, and its next run time is in the dict."""
+    with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (scheduler, ran):
+        scheduler.add_job(nothing, "interval", seconds=0.05, id="often", coalesce=True, misfire_grace_time=None)
+        assert [ran.get(timeout=WITHIN) for _ in range(3)] == ["often"] * 3
+    assert replidict_dict["apscheduler/often"]["next_run_time"] > NOW

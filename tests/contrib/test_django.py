@@ -1,0 +1,107 @@
+"""The cache for Django: Django's own tests, and what the cache promises beyond them."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from asgiref.sync import ThreadSensitiveContext
+from django.core.exceptions import ImproperlyConfigured
+
+from replidict import Options
+from replidict.contrib.django import ReplidictCache
+from tests.api.test_dict import in_threads
+from tests.contrib.foreign_suites import folder_with_tests_of, outcome, run
+from tests.contrib.test_opened import close_dicts as close_dicts
+
+pytestmark = pytest.mark.slow
+
+NEED_PICKLE = {
+    "test_data_types", "test_cache_read_for_model_instance", "test_cache_read_for_model_instance_with_deferred",
+    "test_cache_write_for_model_instance_with_deferred", "test_cache_write_unpicklable_object",
+    "test_add_fail_on_pickleerror", "test_set_fail_on_pickleerror",
+}  # fmt: skip
+"""Django's tests that store functions, classes, models or responses, or that expect an error from pickle."""
+
+QUICK = {"options": Options(durability="process")}
+
+
+@pytest.fixture
+def cache(tmp_path: Path) -> ReplidictCache:
+    return ReplidictCache(tmp_path / "cache", {"OPTIONS": QUICK})
+
+
+def test_the_tests_of_django(tmp_path: Path) -> None:
+    """Django's tests of cache backends pass: with pickle all of them, and without it all that don't need it."""
+    folder = folder_with_tests_of("django") / "tests"
+    both = [run("tests.contrib.django_suite", folder, how, tmp_path / how) for how in ("pickle", "plain")]
+    pickle, plain = map(outcome, both)
+    assert (pickle["failed"], pickle["skipped"]) == ([], []), pickle["text"]
+    assert (set(plain["failed"]), plain["skipped"]) == (NEED_PICKLE, []), plain["text"]
+    assert pickle["run"] == plain["run"] >= 54
+
+
+def test_increments_are_exact(cache: ReplidictCache) -> None:
+    """Threads and coroutines can increment a counter at the same time, and every increment counts."""
+    cache.set("visits", 0)
+
+    def count() -> None:
+        for _ in range(50):
+            cache.incr("visits")
+
+    async def count_here() -> None:
+        async with ThreadSensitiveContext():
+            for _ in range(50):
+                await cache.aincr("visits", 2)
+
+    in_threads(count, count, lambda: asyncio.run(count_here()))
+    assert cache.incr("visits", 0) == 2 * 50 + 2 * 50
+
+
+@pytest.mark.parametrize("delta", [1, -1, 0, 10**800, 0.5], ids=["1", "-1", "0", "many digits", "0.5"])
+def test_a_missing_key_is_not_incremented(cache: ReplidictCache, delta: Any) -> None:
+    """Incrementing a missing key raises a `ValueError`, and doesn't create the key."""
+    with pytest.raises(ValueError, match="Key 'gone' not found"):
+        cache.incr("gone", delta)
+    assert not cache.has_key("gone") and not len(cache._dict)
+
+
+def test_increments_leave_the_timeout(cache: ReplidictCache) -> None:
+    """Incrementing a counter doesn't change its timeout."""
+    cache.set("attempts", 1, timeout=50)
+    assert cache.incr("attempts") == 2
+    left = cache._dict.ttl(cache.make_and_validate_key("attempts"))
+    assert left is not None and left <= 51
+
+
+def test_all_caches_of_a_directory_are_one_dict(cache: ReplidictCache, tmp_path: Path) -> None:
+    """All caches of a process with the same directory use one dict. Different options for it are refused."""
+    other = ReplidictCache(str(tmp_path / "cache"), {"OPTIONS": {**QUICK, "MAX_ENTRIES": 5}, "KEY_PREFIX": "other"})
+    assert other._dict is cache._dict
+    with pytest.raises(ImproperlyConfigured, match="different arguments"):
+        ReplidictCache(tmp_path / "cache", {"OPTIONS": {}}).get("key")
+    with pytest.raises(ImproperlyConfigured, match="no_such_option"):
+        ReplidictCache(tmp_path / "another", {"OPTIONS": {"no_such_option": 1}})
+
+
+def test_there_is_no_limit_by_default(cache: ReplidictCache) -> None:
+    """Without `MAX_ENTRIES` there is no limit, not even Django's default of 300 entries."""
+    cache.set_many(dict.fromkeys(map(str, range(400)), 1))
+    cache.set("another", 1)
+    assert len(cache._dict) == 401
+
+
+def test_what_expires_first_makes_room(tmp_path: Path) -> None:
+    """If there are `MAX_ENTRIES`, adding another one first removes a third of them: those that expire first, and those
+    without a timeout last. Changing an existing entry removes nothing."""
+    cache = ReplidictCache(tmp_path / "cache", {"OPTIONS": {**QUICK, "MAX_ENTRIES": 6}})
+    cache.set("a", 1, timeout=None)
+    for key in "bcdef":
+        cache.set(key, 1, timeout=100)
+    cache.touch("b", timeout=200)
+    cache.set("c", 2, timeout=200)
+    assert [key for key in "abcdef" if cache.has_key(key)] == list("abcdef")
+    assert cache.add("g", 1)
+    assert [key for key in "abcdefg" if cache.has_key(key)] == list("abcfg")

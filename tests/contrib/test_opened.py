@@ -1,0 +1,213 @@
+"""What several adapters have in common: how they open a dict, what their errors show, and what caches keep."""
+
+from __future__ import annotations
+
+import asyncio
+import doctest
+import os
+import pickle
+import shutil
+import subprocess
+import sys
+import threading
+import time
+import xml.etree.ElementTree as ET
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import DecodingError, EncodingError, Options, ReplicatedDict
+from replidict.contrib import django
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.key_value import ReplidictStore
+from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
+from replidict.contrib.opened import close_all
+from replidict.contrib.prometheus import Collector
+from replidict.testing import Cluster
+from tests.contrib.foreign_suites import folder_with_tests_of
+from tests.support.clusters import free_addresses, wait_until
+
+pytestmark = pytest.mark.slow
+
+Make = Callable[..., object]
+
+QUICK = Options(durability="process")
+
+MAKERS: list[Make] = [
+    ReplidictCache,
+    ReplidictStore,
+    lambda path, **arguments: ReplidictStorage(f"replidict:{path}", **arguments),
+    lambda path, **arguments: AsyncReplidictStorage(f"async+replidict:{path}", **arguments),
+]
+each_adapter = pytest.mark.parametrize("make", MAKERS, ids=["cachelib", "key_value", "limits", "limits.aio"])
+
+
+@pytest.fixture(autouse=True)
+def close_dicts() -> Iterator[None]:
+    """Close what the adapters of the test have opened."""
+    yield
+    close_all()
+
+
+def results_of(package: str, root: Path, *arguments: str, below: str = "") -> list[tuple[str, str]]:
+    """Run a package's own tests with its adapter, in an empty directory. Returns the same as `run_tests`."""
+    folder = folder_with_tests_of(package) / below
+    shutil.copy(Path(__file__).with_name(f"{package}_suite.py"), root / "test_suite.py")
+    return run_tests(root, "test_suite.py", *arguments, PYTHONPATH=str(folder))
+
+
+def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str, str]]:
+    """Run tests in another process. Returns each test's name with its messages, which are empty if it passed."""
+    command = [sys.executable, "-m", "pytest", "-q", "--junitxml=result.xml", *arguments]
+    subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, timeout=300)
+    cases = ET.parse(root / "result.xml").iter("testcase")
+    return [(str(case.get("name")), "".join(case.itertext())) for case in cases]
+
+
+@pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictJobStore, ReplidictStorage, ReplidictStore, Collector])
+def test_the_example_of_a_docstring(replidict_dict: ReplicatedDict[str, Any], adapter: type) -> None:
+    """The example in an adapter's docstring works."""
+    names = {"d": replidict_dict, adapter.__name__: adapter, "asyncio": asyncio}
+    (example,) = doctest.DocTestFinder(recurse=False).find(adapter, globs=names)
+    assert doctest.DocTestRunner().run(example).failed == 0
+
+
+def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
+    """An adapter that is given an address starts its node when it is created, so that the cluster gets a majority."""
+    first, *others = addresses = free_addresses(1 + len(MAKERS))
+    how: dict[str, Any] = {"peers": addresses, "options": QUICK}
+    with ReplicatedDict[str, int](tmp_path / "first", address=first, **how) as d:
+        for make, address in zip(MAKERS, others, strict=True):
+            make(path=tmp_path / address, address=address, share=False, **how)
+        wait_until(lambda: set(d.status().connected) == set(others), "all nodes run")
+
+
+@each_adapter
+@pytest.mark.parametrize(
+    ("named", "arguments"),
+    [("adress", {"adress": "127.0.0.1:7000"}), ("peers", {"peers": ["nonsense"]}), ("prefix=None", {"prefix": None})],
+)
+def test_wrong_arguments(make: Make, named: str, arguments: dict[str, Any], tmp_path: Path) -> None:
+    """A wrong argument is refused when the adapter is created, not by the first request."""
+    with pytest.raises((TypeError, ValueError), match=named):
+        make(path=tmp_path / "d", **arguments)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_different_arguments(tmp_path: Path) -> None:
+    """Opening a directory again with different arguments raises an error that names them."""
+    assert ReplidictCache(path=tmp_path, options=QUICK).set("k", 1)
+    assert ReplidictCache(path=tmp_path, options=QUICK, timeout=10, share=True).get("k") == 1
+    with pytest.raises(ValueError, match="different arguments: give the same timeout, secret everywhere"):
+        ReplidictCache(path=tmp_path, options=QUICK, timeout=5, secret="not to be shown").get("k")
+
+
+class Unreadable:
+    """A codec that can't decode anything."""
+
+    def encode(self, value: object) -> bytes:
+        return repr(value).encode()
+
+    def decode(self, data: bytes) -> Any:
+        raise ValueError("no such key of the vault")
+
+
+def test_errors_show_no_key(tmp_path: Path) -> None:
+    """A key may be a session id. Errors about its value contain it neither in the message nor in a cause that is shown.
+    They suggest pickle only where it helps."""
+    cache = ReplidictCache(path=tmp_path, codec=Unreadable(), options=Options(max_value_bytes=100), prefix="s/")
+    with pytest.raises(EncodingError, match=r"^a value .* elsewhere$") as too_large:
+        cache.set("id", "x" * 100)
+    cache.set("id", "x")
+    with pytest.raises(DecodingError, match=r"machine: no such key of the vault$") as unreadable:
+        cache.get("id")
+    assert too_large.value.__suppress_context__ and unreadable.value.__suppress_context__
+
+
+# -- caches -----------------------------------------------------------------------------------------------------------
+
+
+def of_cachelib(path: Path, *, pickle: bool = False) -> Any:
+    return ReplidictCache(path=path, options=QUICK, pickle=pickle)
+
+
+def of_django(path: Path, *, pickle: bool = False) -> Any:
+    return django.ReplidictCache(path, {"OPTIONS": {"options": QUICK, "pickle": pickle}})
+
+
+each_cache = pytest.mark.parametrize("cache", [of_cachelib, of_django])
+
+
+@each_cache
+def test_nothing_is_unpickled_that_was_stored_without(cache: Callable[..., Any], tmp_path: Path) -> None:
+    """A cache with pickle never unpickles bytes that were stored by a cache without it."""
+    plain, pickling = cache(tmp_path), cache(tmp_path, pickle=True)
+    pickled = pickle.dumps(print)
+    for value in (pickled, b"!" + pickled, bytearray(pickled)):
+        plain.set("form", value)
+        assert pickling.get("form") is None and plain.get("form") == value
+    pickling.set("form", print)
+    assert pickling.get("form") is print and plain.get("form") == value
+
+
+@each_cache
+def test_without_pickle_the_error_says_what_to_do(cache: Callable[..., Any], tmp_path: Path) -> None:
+    """A value that can't be encoded is refused. The error names the setting for pickle, but not the key, which may be a
+    session id."""
+    plain = cache(tmp_path)
+    for store in (plain.set, plain.add, lambda key, value: plain.set_many({key: value})):
+        with pytest.raises(EncodingError, match=r"^can't keep this: object.* allow pickles: .*pickle.*True\W$"):
+            store("session", object())
+    assert plain.get("session") is None
+
+
+@each_cache
+def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path: Path) -> None:
+    """`clear` removes only what caches have stored, because the dict may also have the application's own keys."""
+    plain = cache(tmp_path)
+    plain.set_many({str(number): number for number in range(400)})
+    with ReplicatedDict[str, Any](tmp_path, share=True, options=QUICK) as d:
+        d["settings"] = "kept"
+        assert len(d) == 401
+        plain.clear()
+        d.barrier()
+        assert d == {"settings": "kept"}
+
+
+def django_cache(d: ReplicatedDict[str, Any]) -> django.ReplidictCache:
+    """A cache for Django that uses the open dict `d`."""
+
+    class Cache(django.ReplidictCache):
+        _dict = d
+
+    return Cache("anywhere", {})
+
+
+CLEARING: dict[str, tuple[str, Callable[[ReplicatedDict[str, Any]], object]]] = {
+    "django": ("django.cache/", lambda d: django_cache(d).clear()),
+    "cachelib": ("cachelib/", lambda d: ReplidictCache(d).clear()),
+    "apscheduler": ("apscheduler/", lambda d: ReplidictJobStore(d).remove_all_jobs()),
+    "limits": ("limits/", lambda d: ReplidictStorage(d=d).reset()),
+    "limits.aio": ("limits/", lambda d: asyncio.run(AsyncReplidictStorage(d=d).reset())),
+}
+
+
+@pytest.mark.parametrize("adapter", CLEARING)
+def test_clear_removes_what_others_have_just_stored(replidict_cluster: Cluster, adapter: str) -> None:
+    """Clearing an adapter on a node that lags behind also removes the entries that this node doesn't have yet."""
+    prefix, clear = CLEARING[adapter]
+    leader = replidict_cluster.leader()
+    assert leader is not None
+    behind = (leader + 1) % 3
+    replidict_cluster.pause(behind)
+    replidict_cluster[leader][f"{prefix}new"] = 1
+    clearing = threading.Thread(target=clear, args=(replidict_cluster[behind],))
+    clearing.start()
+    time.sleep(0.2)  # if it didn't wait, it would read the outdated copy now
+    replidict_cluster.resume(behind)
+    clearing.join()
+    replidict_cluster[leader].barrier()
+    assert list(replidict_cluster[leader]) == []

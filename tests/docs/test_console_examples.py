@@ -1,0 +1,58 @@
+"""The console examples in the documentation: each command is run, and must print what the page shows."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from replidict.command.main import main
+from replidict.http.app import ROUTES
+from replidict.http.limits import SECONDS
+from replidict.http.problems import PROBLEMS
+from replidict.http.requests import LIMIT, MAX_LIMIT, MAX_TIMEOUT, TIMEOUT
+from replidict.http.server import HEAD_SECONDS, KEEP_ALIVE_SECONDS, TAKING_SECONDS
+from tests.docs.console import check, form, steps_of
+from tests.support.serving import ROOT
+
+pytestmark = pytest.mark.slow
+
+PAGES = ["README.md", "docs/command.md", "docs/http.md", "docs/operations.md"]
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_a_page_runs_as_it_stands(name: str, tmp_path: Path) -> None:
+    """When a page's commands are run in order, in one shell and with real nodes, each prints what the page shows."""
+    check(ROOT / name, tmp_path)
+
+
+def test_every_command_is_documented() -> None:
+    """docs/command.md has an example for every subcommand, and explains every exit status."""
+    page = (ROOT / "docs" / "command.md").read_text()
+    said = " ".join(step.command for step in steps_of(page))
+    assert [name for name in main.commands if not re.search(rf"replidict {name}\b", said)] == []
+    assert re.findall(r"^\| (\d) \|", page, re.MULTILINE) == [str(status) for status in range(9)]
+
+
+def test_all_of_http_is_documented() -> None:
+    """docs/http.md describes every path and parameter, and every type of error with its status and title."""
+    page = (ROOT / "docs" / "http.md").read_text()
+    for name, (status, title) in PROBLEMS.items():
+        assert f"| `{name}` | {status} | {title} |" in page
+    assert {f"`{route}`" for route in ROUTES} - set(re.findall(r"`/\w*`", page)) == set()
+    for parameter in ("consistency", "max_staleness", "timeout", "prefix", "limit", "after"):
+        assert f"`{parameter}=" in page
+    assert (MAX_LIMIT, LIMIT, TIMEOUT, MAX_TIMEOUT) == (1000, 100, 10.0, 60.0), "as the page says"
+    assert (HEAD_SECONDS, SECONDS, TAKING_SECONDS, KEEP_ALIVE_SECONDS) == (10.0, 30.0, 30.0, 30), "as the page says"
+
+
+def test_what_is_compared() -> None:
+    """The comparison ignores what differs from run to run, such as ids and times, and nothing else."""
+    one = "node  localhost:9001 (22d46898adf5464ba2d41f308f8dce1d)\nterm  1\ncontent  4 keys\n"
+    assert form(one) == form(one.replace("22d4", "33d4").replace("term  1", "term   7"))
+    assert form(one) != form(one.replace("4 keys", "5 keys"))
+    assert form(one) != form(one.replace("9001", "9002"))
+    member = "localhost:9001  voter  leader             29  0.0 s ago   0.3.0\n"
+    assert form(member) == form(member.replace("  29  0.0", " 130  1.5"))
+    assert form(member) != form(member.replace("voter  ", "learner"))

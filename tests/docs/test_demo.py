@@ -1,0 +1,190 @@
+"""The demo and the examples, run as a user runs them."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from examples.settings import DEFAULTS, reload_on_change
+from replidict import Options, ReplicatedDict
+from tests.support.clusters import wait_until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+DONE = {
+    "chat": "300 lines, heard on three nodes in the same order: True",
+    "cron": "machine [012] has stopped",
+    "fenced_worker": "nothing is moved: the lock 'accounts' is not \\(or no longer\\) held with the token 1: .*",
+    "services": "and one is there, for .* s more at least, if nobody renewed it now",
+    "job_queue": r"40 jobs, 40 done, by worker: .*",
+    "schedule": r"(\d+) runs were due, \1 done, by node: .*",
+    "settings": "in maintenance: False",
+    "transfer": r"\d+ transfers were made, \d+ refused, and the sum is 100\.00",
+    "unique_ids": "7500 numbers on 3 nodes, 7500 of them different",
+}
+
+
+@contextmanager
+def example(name: str, temporary: Path, *arguments: str, by_path: bool = False) -> Iterator[subprocess.Popen[str]]:
+    """A running example that keeps its data in `temporary`.
+
+    It runs as a module in the project's folder. With `by_path`, it runs as a script in another folder, where only
+    replidict is installed.
+    """
+    with TemporaryDirectory() as elsewhere:
+        settings = os.environ | {"TMPDIR": str(temporary)}
+        if by_path:
+            os.symlink(ROOT / "replidict", Path(elsewhere, "replidict"))
+            libraries = [path for path in sys.path if path.endswith("-packages")]  # without the project's own folder
+            settings["PYTHONPATH"] = os.pathsep.join([elsewhere, *libraries])
+        program = ["-S", str(ROOT / "examples" / f"{name}.py")] if by_path else ["-m", f"examples.{name}"]
+        with subprocess.Popen(
+            [sys.executable, "-W", "error", *program, *arguments],
+            cwd=elsewhere if by_path else ROOT,
+            env=settings,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
+
+def running(temporary: Path) -> list[str]:
+    """The command lines of the processes that work in this directory."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            command = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+        except OSError:
+            continue  # it has just ended
+        if str(temporary) in command:
+            found.append(command)
+    return found
+
+
+def assert_nothing_is_left(temporary: Path) -> None:
+    assert running(temporary) == [] and list(temporary.iterdir()) == []
+
+
+def output_of(name: str, temporary: Path, *arguments: str, by_path: bool = True, timeout: float = 150) -> str:
+    """Run an example to its end, and return its output. It must succeed."""
+    with example(name, temporary, *arguments, by_path=by_path) as process:
+        output, _ = process.communicate(timeout=timeout)
+    assert process.returncode == 0, output
+    return output
+
+
+def test_demo(tmp_path: Path) -> None:
+    """After its leader was killed, the cluster has every entry on every node. The demo leaves nothing behind."""
+    output = output_of("demo", tmp_path, by_path=False)
+    lines = output.splitlines()
+    last = re.fullmatch(r"All ([\d,]+) entries are on all 3 nodes\.", lines[-1])
+    assert last, output
+    total = int(last[1].replace(",", ""))
+    assert total > 100_000
+    held = f"entries {total}, missing 0, different 0, unexpected 0, order the same"
+    for name in ("n1", "n2", "n3"):
+        assert f"  {name}  d['hello'] is 'distributed'" in lines
+        assert f"  {name}  {held}" in lines
+    assert sum(line.endswith("is 'still works'") for line in lines) == 1
+    assert any(re.search(r"^kill -9 \d+: n\d, the leader, is dead", line) for line in lines)
+    for figure in ("load", "without a leader", "catch-up", "size on disk"):
+        assert any(re.match(rf"  {figure} +[\d.,]+  ", line) for line in lines), figure
+    assert "\r" not in output
+    assert_nothing_is_left(tmp_path)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+def test_demo_that_is_stopped_leaves_nothing_running(number: signal.Signals, tmp_path: Path) -> None:
+    """A demo that is stopped ends its nodes and says so. If it is killed, its nodes end by themselves."""
+    with example("demo", tmp_path) as process:
+        assert process.stdout is not None
+        while not (line := process.stdout.readline()).startswith("Every character"):
+            assert line, "the demo ended too early"
+        assert len(running(tmp_path)) == 3
+        process.send_signal(number)
+        rest = process.stdout.read()
+    if number == signal.SIGKILL:
+        assert process.returncode == -signal.SIGKILL
+        wait_until(lambda: not running(tmp_path), "the nodes have finished their writes and ended", 15)
+    else:
+        assert process.returncode == 1
+        assert rest.endswith(f"stopped: {number.name}\n")
+        assert_nothing_is_left(tmp_path)
+
+
+def test_demo_whose_node_dies_fails(tmp_path: Path) -> None:
+    """If a node dies unexpectedly, the demo fails, and nothing is left running."""
+    with example("demo", tmp_path, by_path=True) as process:
+        assert process.stdout is not None
+        pids = []
+        while not (line := process.stdout.readline()).startswith("Every character"):
+            assert line, "the demo ended too early"
+            pids += [int(pid) for pid in re.findall(r"process (\d+)", line)]
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        rest = process.stdout.read()
+    assert process.returncode == 1
+    assert "has ended" in rest
+    assert_nothing_is_left(tmp_path)
+
+
+@pytest.mark.parametrize("name", DONE)
+def test_example(name: str, tmp_path: Path) -> None:
+    """The example runs without a warning, prints the expected last line, and leaves nothing behind."""
+    output = output_of(name, tmp_path, timeout=60)
+    assert re.fullmatch(DONE[name], output.splitlines()[-1]), output
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_settings_whose_deletion_was_missed(tmp_path: Path) -> None:
+    """If the watcher in the settings example misses a deletion, the setting still gets its default back."""
+    applied: dict[str, Any] = {}
+    go_on = threading.Event()
+
+    def apply(name: str, value: Any) -> None:
+        applied[name] = value
+        if value == "held up":
+            go_on.wait()
+
+    with ReplicatedDict[str, Any](tmp_path / "n", options=Options(history_entries=1)) as d:
+        d["max_upload_mb"] = 80
+        with reload_on_change(d, apply):
+            wait_until(lambda: applied.get("max_upload_mb") == 80, "it was applied")
+            d["log_level"] = "held up"
+            wait_until(lambda: applied.get("log_level") == "held up", "it is being applied")
+            del d["max_upload_mb"]
+            d["log_level"] = "DEBUG"
+            d["log_level"] = "INFO"
+            go_on.set()
+            wait_until(lambda: applied == DEFAULTS, "all have their defaults")
+
+
+def test_web_hosts(tmp_path: Path) -> None:
+    """The workers on three hosts share a counter and settings, and the job survives the worker that runs it."""
+    output = output_of("web_hosts", tmp_path, "2")
+    last = re.fullmatch(r"60 requests, counted 60 times, by (\d+) processes of 3 hosts", output.splitlines()[-1])
+    assert last and int(last[1]) >= 3, output
+    assert_nothing_is_left(tmp_path)
+
+
+def test_every_example_is_tested() -> None:
+    """A new example needs a test, here or elsewhere."""
+    helpers = {"__init__", "demo", "demo_node", "local"}
+    elsewhere = {"copy_store", "notes_hosts", "notes_service", "web_hosts", "web_service"}  # have their own tests
+    assert {file.stem for file in (ROOT / "examples").glob("*.py")} - helpers - elsewhere == set(DONE)

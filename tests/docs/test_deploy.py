@@ -1,0 +1,200 @@
+"""The files in deploy/, which docs/containers.md describes. The containers' commands run as processes on loopback."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import stat
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from kubernetes_validate import validate
+
+from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
+from replidict.server.open_node import REVOKE_TIMEOUT
+from tests.http.test_serve import is_ready, ports
+from tests.support.clusters import wait_until
+from tests.support.serving import ROOT, Serve, all_closed, code, curl, run
+
+pytestmark = pytest.mark.slow
+
+DEPLOY = ROOT / "deploy"
+SERVICES: dict[str, Any] = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+NODES = ["node1", "node2", "node3"]
+MACHINE: dict[str, Any] = yaml.safe_load((DEPLOY / "machine.yaml").read_text())["services"]["node"]
+
+RESOURCES: list[dict[str, Any]] = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
+"""The resources for Kubernetes."""
+POD: dict[str, Any] = next(each["spec"]["template"]["spec"] for each in RESOURCES if each["kind"] == "StatefulSet")
+
+
+def on_loopback(text: str, root: Path, raft: list[str]) -> str:
+    """Adapt a container's command or setting to this machine, which has other paths and host names."""
+    for name, port in zip(NODES, raft, strict=True):
+        text = text.replace(f"{name}:9001", f"localhost:{port}").replace(f"/secrets/{name}.", "/secrets/localhost.")
+    return text.replace("/secrets/", f"{root}/secrets/")
+
+
+def make_secrets(folder: Path, name: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["sh", DEPLOY / "secrets.sh", folder, name], capture_output=True, text=True)
+
+
+def test_three_nodes_with_tls(tmp_path: Path) -> None:
+    """The commands of the compose file start three nodes, which trust only each other, by the certificates of
+    secrets.sh. With the token, a write on one can be read on another. A node that was stopped comes back."""
+    secrets = tmp_path / "secrets"
+    made = []
+    for _ in range(2):  # the second run keeps the existing files
+        assert make_secrets(secrets, "localhost").returncode == 0
+        made.append({file.name: file.read_bytes() for file in secrets.iterdir()})
+    assert made[0] == made[1]
+    assert {stat.S_IMODE(file.stat().st_mode) for file in secrets.glob("*.key")} == {0o600}
+
+    raft, http = ports(3), ports(3)
+    nodes, settings = [], dict[str, str]()
+    for number, name in enumerate(NODES):
+        command = on_loopback(SERVICES[name]["command"], tmp_path, raft)
+        command = command.replace("0.0.0.0:8001", f"127.0.0.1:{http[number]}").replace("/data/", f"{tmp_path}/{name}/")
+        program, *arguments = shlex.split(command)
+        assert (program, arguments[:2]) == ("serve", ["--id", name])
+        settings = {key: on_loopback(value, tmp_path, raft) for key, value in SERVICES[name]["environment"].items()}
+        (tmp_path / name).mkdir()
+        nodes.append(Serve(tmp_path, name, *arguments[2:], environment=settings))
+    with all_closed(nodes):
+        for node in nodes:
+            node.start()
+        urls = [f"http://localhost:{port}" for port in http]
+        for url in urls:
+            is_ready(url)
+        token = f"Authorization: Bearer {(secrets / 'token').read_text().strip()}"
+        assert code("-X", "PUT", "-d", "distributed", f"{urls[0]}/kv/hello") == 401
+        assert code("-X", "PUT", "-d", "distributed", "-H", token, f"{urls[0]}/kv/hello") == 204
+        assert curl("-H", token, f"{urls[2]}/kv/hello?consistency=linearizable") == "distributed"
+        assert len(json.loads(curl("-H", token, f"{urls[1]}/members"))["members"]) == 3
+
+        asks = ["get", "hello", "--node", f"localhost:{raft[1]}"]
+        known = run(*asks, variables=settings)
+        assert (known.returncode, known.stdout) == (0, "distributed\n")
+        assert run(*asks).returncode != 0
+
+        probe = SERVICES["node2"]["healthcheck"]["test"]
+        probe = [part.replace("localhost:8001", f"localhost:{http[1]}") for part in probe[1:]]
+        assert subprocess.run(probe, check=False).returncode == 0
+        assert nodes[1].end(signal.SIGTERM) == 0
+        assert subprocess.run(probe, check=False, capture_output=True).returncode != 0
+        nodes[1].start()
+        wait_until(lambda: subprocess.run(probe, check=False, capture_output=True).returncode == 0, "it is back", 60)
+
+
+def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
+    """Without ca.key, secrets.sh fails. When the key is back, a second run makes the missing certificate."""
+    assert make_secrets(tmp_path, "first").returncode == 0
+    key = (tmp_path / "ca.key").rename(tmp_path / "away")
+    assert make_secrets(tmp_path, "second").returncode != 0
+    key.rename(tmp_path / "ca.key")
+    assert make_secrets(tmp_path, "second").returncode == 0
+    assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
+
+
+@pytest.mark.parametrize("gone", ["ca.pem", "node.key"])
+def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
+    """secrets.sh never overwrites the authority's key, and doesn't report success for a certificate without its key."""
+    assert make_secrets(tmp_path, "node").returncode == 0
+    (tmp_path / gone).unlink()
+    before = {file: file.read_bytes() for file in tmp_path.iterdir()}
+    refused = make_secrets(tmp_path, "node")
+    assert refused.returncode == 1 and f"{gone} is missing" in refused.stderr
+    assert {file: file.read_bytes() for file in tmp_path.iterdir()} == before
+
+
+def test_three_machines(tmp_path: Path) -> None:
+    """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
+    containers are replaced one by one, recovers when all restart with new addresses, and loses no write."""
+    apart = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc"]
+    apart += [] if os.geteuid() == 0 else ["--map-root-user"]
+    needed = "mount -t tmpfs none /run && mkdir /run/netns && ip netns add a && ip link add lan type bridge"
+    tried = subprocess.run(shlex.join([*apart, "sh", "-c", needed]), shell=True, capture_output=True, text=True)
+    if tried.returncode != 0:
+        pytest.skip(f"there can be no network namespaces here: {tried.stderr.strip()}")
+    story = [*apart, sys.executable, "-m", "tests.docs.machines", str(tmp_path)]
+    told = subprocess.run(story, cwd=ROOT, capture_output=True, text=True, timeout=400)
+    assert told.returncode == 0, told.stderr
+
+
+def test_containers_and_compose_file_agree() -> None:
+    """In the compose file, each node knows the others, and has its own certificate and the image's paths."""
+    text = (DEPLOY / "Containerfile").read_text()
+    assert json.loads(re.findall(r"^ENTRYPOINT (.*)$", text, re.MULTILINE)[0]) == ["replidict"]
+    program = SERVICES["secrets"]["entrypoint"][0]
+    assert f"COPY deploy/secrets.sh /usr/local/bin/{program}\n" in text
+    assert SERVICES["secrets"]["command"] == ["/secrets", *NODES]
+    for name in NODES:
+        service = SERVICES[name]
+        others = [other for other in NODES if other != name]
+        assert re.findall(r"--(?:addr|peer) (\w+):9001", service["command"]) == [name, *others]
+        assert service["environment"]["REPLIDICT_CERT"] == f"/secrets/{name}.pem"
+        assert service["environment"]["REPLIDICT_CERT_KEY"] == f"/secrets/{name}.key"
+    for service in [MACHINE, *(SERVICES[name] for name in NODES)]:
+        for volume in service["volumes"]:
+            directory = volume.split(":")[1]
+            assert re.search(rf"install --directory .* {directory}\b", text)
+        assert service["healthcheck"] == SERVICES["node1"]["healthcheck"]
+
+
+def test_the_resources_of_kubernetes_are_valid() -> None:
+    """The resources have only fields that Kubernetes knows, in the releases of the last years."""
+    for resource in RESOURCES:
+        for release in ("1.27", "1.31", "1.35"):
+            validate(resource, release, strict=True)
+
+
+def test_pods_know_each_other() -> None:
+    """Each pod is a founder under the name that the service gives it, and has a certificate for that name. The services
+    and the disruption budget select these pods, and the budget keeps a majority running."""
+    found = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in RESOURCES}
+    nodes, budget = found["StatefulSet", "replidict"], found["PodDisruptionBudget", "replidict"]
+    pod, labels = nodes["template"]["spec"], nodes["template"]["metadata"]["labels"]
+    [container] = pod["containers"]
+    settings = {each["name"]: each.get("value", "") for each in container["env"]}
+    names = [f"replidict-{number}" for number in range(nodes["replicas"])]
+    founders = [argument.removeprefix("--peer=") for argument in container["args"] if "--peer" in argument]
+    addresses = [f"--addr={founder}" for founder in founders]
+    assert [container["args"][1].replace("$(NAME)", name) for name in names] == addresses
+    assert founders == [f"{name}.{nodes['serviceName']}:9001" for name in names]
+    assert settings["REPLIDICT_CERT"] == f"/secrets/$(NAME).{nodes['serviceName']}.pem"
+    assert settings["REPLIDICT_CERT_KEY"] == f"/secrets/$(NAME).{nodes['serviceName']}.key"
+
+    assert found["Service", nodes["serviceName"]]["clusterIP"] == "None"
+    selected = [found["Service", name]["selector"] for name in ("replidict", "replidict-http")]
+    assert [*selected, budget["selector"]["matchLabels"], nodes["selector"]["matchLabels"]] == [labels] * 4
+    assert budget["maxUnavailable"] * 2 < nodes["replicas"]
+    assert f"useradd --uid {pod['securityContext']['runAsUser']} " in (DEPLOY / "Containerfile").read_text()
+    page = (ROOT / "docs" / "containers.md").read_text()
+    assert f"deploy/secrets.sh secrets {' '.join(founder.removesuffix(':9001') for founder in founders)}\n" in page
+
+
+def test_a_busy_pod_is_not_killed() -> None:
+    """The liveness probe needs no HTTP response, because a node with too many connections answers every request with
+    503."""
+    assert POD["containers"][0]["livenessProbe"].keys() & {"httpGet", "tcpSocket", "exec"} == {"tcpSocket"}
+
+
+def test_pods_restart_one_after_the_other() -> None:
+    """A pod is not ready before the DNS caches have forgotten its last address. Until then, the other nodes may not
+    find it, and Kubernetes must not stop another one."""
+    assert POD["containers"][0]["readinessProbe"]["initialDelaySeconds"] > 30
+
+
+def test_a_pod_that_stops_still_serves_for_a_while() -> None:
+    """A pod goes on serving until the service sends it no more connections. Then it has enough time to stop."""
+    command, seconds = POD["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert command == "sleep"
+    needed = int(seconds) + GRACE_SECONDS + HAND_OVER_SECONDS + 2 * REVOKE_TIMEOUT
+    assert needed < POD["terminationGracePeriodSeconds"]

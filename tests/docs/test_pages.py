@@ -1,0 +1,141 @@
+"""The documentation matches the code. Every Python block in README.md and docs/ is run."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import replidict
+from examples.demo import free_addresses
+from replidict import Options
+from replidict.contrib.opened import close_all
+from tests.support.clusters import wait_until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+LOOPBACK = re.compile(r"127\.0\.0\.1:\d+")
+
+
+def python_blocks(text: str) -> list[tuple[int, str]]:
+    """The line number and source of each Python block, with free addresses instead of those on the page."""
+    named = sorted(set(LOOPBACK.findall(text)))
+    free = dict(zip(named, free_addresses(len(named)), strict=True))
+    blocks = []
+    for match in BLOCK.finditer(text):
+        source = LOOPBACK.sub(lambda address: free[address[0]], match[1])
+        blocks.append((text.count("\n", 0, match.start(1)), source))
+    return blocks
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Python blocks of a page run in order, and all their assertions hold."""
+    monkeypatch.chdir(tmp_path)
+    namespace: dict[str, Any] = {"__name__": page.stem}
+    try:
+        for line, source in python_blocks(page.read_text()):
+            exec(compile("\n" * line + source, str(page), "exec"), namespace)
+    finally:
+        close_all()  # as at exit
+
+
+def test_python_blocks_are_found() -> None:
+    """The pattern matches the blocks, so the other tests don't pass for lack of any."""
+    assert len(python_blocks((ROOT / "README.md").read_text())) == 1
+    assert len(python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
+
+
+def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
+    """When the README's program is started on three machines as described, each prints what all have written."""
+    page = (ROOT / "README.md").read_text()
+    [program] = re.findall(r"^```py\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    commands = re.findall(r"^python node\.py (\S+) (\S+) (\S+) +# on", page, re.MULTILINE)
+    addresses = dict(zip(sorted(commands[0]), free_addresses(3), strict=True))
+    processes = []
+    try:
+        for command in commands:
+            machine = tmp_path / command[0].partition(":")[0]
+            machine.mkdir()
+            (machine / "node.py").write_text(program)
+            (machine / "secret").write_text("the same on all machines\n")
+            arguments = [sys.executable, "-u", "node.py", *(addresses[each] for each in command)]
+            with (machine / "printed").open("w") as printed:
+                processes.append(subprocess.Popen(arguments, cwd=machine, stdout=printed))
+        written = sorted(f"machine/{address} was here" for address in addresses.values())
+        outputs = list(tmp_path.glob("*/printed"))
+        wait_until(
+            lambda: all(sorted(printed.read_text().splitlines()) == written for printed in outputs),
+            "each machine has printed what all have written",
+        )
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()
+
+
+def test_readme_starts_with_the_two_commands() -> None:
+    """The first commands in the README are those that demonstrate the project and test it."""
+    commands = re.findall(r"^```console\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    assert [line.split("#")[0].split() for line in commands[0].splitlines()] == [["make", "demo"], ["make", "test"]]
+
+
+def test_readme_is_short() -> None:
+    """The README has fewer than 200 lines. Everything else has its own page."""
+    assert len((ROOT / "README.md").read_text().splitlines()) < 200
+
+
+def test_every_error_is_explained() -> None:
+    """docs/errors.md explains every public error."""
+    page = (ROOT / "docs" / "errors.md").read_text()
+    errors = [name for name in replidict.__all__ if isinstance(getattr(replidict, name), type)]
+    errors = [name for name in errors if issubclass(getattr(replidict, name), Exception)]
+    assert len(errors) == 16
+    assert [name for name in errors if f"`{name}`" not in page] == []
+
+
+def test_every_option_is_listed() -> None:
+    """docs/options.md lists every option with its default."""
+
+    def said(value: object) -> str:
+        if isinstance(value, str | bool):
+            return f"`{value}`" if isinstance(value, bool) else f'`"{value}"`'
+        if isinstance(value, int):
+            unit, factor = ("MiB", 1 << 20) if value >= 1 << 20 else ("KiB", 1 << 10)
+            return f"{value:,}" if value % factor else f"{value // factor} {unit}"
+        return str(value)
+
+    page = (ROOT / "docs" / "options.md").read_text()
+    rows = [f"| `{field.name}` | {said(field.default)} |" for field in fields(Options)]
+    assert [row for row in rows if row not in page] == []
+
+
+def test_contributing_lists_every_module() -> None:
+    """CONTRIBUTING.md says what each module is for, and lists none that doesn't exist."""
+    named: set[str] = set()
+    folder = ""
+    for line in (ROOT / "CONTRIBUTING.md").read_text().partition("## Where things are")[2].splitlines():
+        if heading := re.match(r"\*\*`([a-z/]+)/`\*\*", line):
+            folder = f"{heading[1]}/"
+        elif line.startswith("**"):
+            folder = ""
+        elif row := re.match(r"\| `(\w+)` \| \S", line):
+            named.add(f"{folder}{row[1]}")
+    package = ROOT / "replidict"
+    modules = {str(file.relative_to(package).with_suffix("")) for file in package.rglob("*.py")}
+    assert named == {name for name in modules if not name.endswith("__")}
+
+
+def test_words_are_explained_once_and_in_order() -> None:
+    """The glossary has each word once, in alphabetical order."""
+    words = re.findall(r"^\| ([^|]+) \| [A-Z]", (ROOT / "docs" / "glossary.md").read_text(), re.MULTILINE)
+    assert len(words) > 15
+    assert words == sorted(set(words), key=lambda word: word.replace("-", " "))

@@ -1,0 +1,37 @@
+"""The code that makes the figures of docs/scale.md still runs, and confirms what the page says."""
+
+from __future__ import annotations
+
+from statistics import median
+
+import pytest
+
+from tests.support.serving import ROOT
+from tools.scale import ROWS, far, outage, readers, times
+
+
+def test_a_write_takes_one_round_trip_or_two() -> None:
+    """A write takes one round trip on the leader and two on a follower. A linearizable read takes one on either. If the
+    leader fails, it is replaced."""
+    with far(3, round_trip=0.08) as world:
+        leader = world.settle()
+        follower = next(machine for machine in world.machines.values() if machine is not leader)
+        for machine, reads, trips in ((leader, False, 1), (leader, True, 1), (follower, False, 2), (follower, True, 1)):
+            assert median(times(world, machine, 3, reads=reads)) == pytest.approx(0.08 * trips, rel=0.1)
+        assert 0 < outage(world, silently=True) < 60
+
+
+def test_readers_keep_up() -> None:
+    """Members without a vote receive every entry, and writes don't wait for them."""
+    with far(3) as world:
+        alone = median(times(world, world.settle(), 1))
+    with far(3, readers=4) as world:
+        assert median(times(world, world.settle(), 1)) < 1.5 * alone
+    *_, behind = readers(4, 1)
+    assert behind == 0
+
+
+def test_every_table_is_on_the_page() -> None:
+    """docs/scale.md contains each table that `python -m tools.scale` makes, with the same column titles."""
+    page = (ROOT / "docs" / "scale.md").read_text()
+    assert [name for name, (titles, _) in ROWS.items() if f"| {titles.replace('; ', ' | ')} |" not in page] == []

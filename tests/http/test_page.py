@@ -1,0 +1,194 @@
+"""The status page without a browser: its files, the stream that it reads, and the app inside another application."""
+
+from __future__ import annotations
+
+import re
+import time
+from contextlib import ExitStack
+from html.parser import HTMLParser
+from importlib.resources import files
+from pathlib import Path
+
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+from starlette.testclient import TestClient
+
+from replidict import threads
+from replidict.http import asgi, streams
+from replidict.http.streams import Live
+from tests.support.clusters import Dict, cluster, leader_of, wait_until
+from tests.support.event_source import EventSource
+from tests.support.http import assert_problem, client_of, serving
+from tests.support.http import client as client
+from tests.support.http import d as d
+from tests.support.http import port as port
+
+FILES = {each.name: each.read_text() for each in files("replidict.http").joinpath("static").iterdir()}
+SVG_NAMESPACE = "http://www.w3.org/2000/svg"
+TOKEN = "a-token-that-nobody-guesses"
+
+
+class Tags(HTMLParser):
+    """All tags of a page, with their attributes."""
+
+    def __init__(self, page: str) -> None:
+        super().__init__()
+        self.found: list[tuple[str, dict[str, str | None]]] = []
+        self.feed(page)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.found.append((tag, dict(attrs)))
+
+
+# -- the files --------------------------------------------------------------------------------------------------------
+
+
+def test_the_page_is_served_with_a_strict_policy(client: TestClient) -> None:
+    """The page and all files that it loads are served, with a policy that forbids everything else."""
+    answer = client.get("/")
+    assert answer.headers["Content-Type"] == "text/html; charset=utf-8"
+    tags = Tags(answer.text).found
+    loaded = {str(attributes.get("src") or attributes.get("href")) for tag, attributes in tags if tag != "a"}
+    loaded = (loaded - {"None"}) | {f"page/{name}" for name in FILES if name != "index.html"}
+    assert len(loaded) == len(FILES) - 1
+    for path in loaded:
+        file = client.get(f"/{path}")
+        assert file.status_code == 200 and file.headers["X-Content-Type-Options"] == "nosniff"
+        assert file.text == FILES[path.removeprefix("page/")]
+    policy = answer.headers["Content-Security-Policy"]
+    assert "default-src 'none'" in policy and "unsafe" not in policy and "frame-ancestors 'none'" in policy
+    for path in ("/page/index.html", "/page/no.js", "/page/..%2Fapp.py", "/page/"):
+        assert_problem(client.get(path), None, 404)
+    assert_problem(client.get("/?x=1"), "bad-argument")
+
+
+def test_the_page_needs_no_other_host_and_nothing_inline() -> None:
+    """The files refer to no other host, and the page has no inline script, style or event handler."""
+    for name, text in FILES.items():
+        assert set(re.findall(r"(?:https?:)?//[\w.]+[^\s\"']*", re.sub(r"(?m)(^|\s)// .*$", "", text))) <= {
+            SVG_NAMESPACE.replace("http:", ""), SVG_NAMESPACE,
+        }, name  # fmt: skip
+        assert "innerHTML" not in text and "eval(" not in text, f"{name}: what comes from the dict is text"
+    for tag, attributes in Tags(FILES["index.html"]).found:
+        assert tag != "style" and "style" not in attributes
+        assert not [each for each in attributes if each.startswith("on")]
+        assert tag != "script" or attributes["src"]
+
+
+def test_inputs_have_labels() -> None:
+    """Each input has a label, each column a heading, and each table and section a title."""
+    tags = Tags(FILES["index.html"]).found
+    labelled = {attributes["for"] for tag, attributes in tags if tag == "label"}
+    assert {attributes["id"] for tag, attributes in tags if tag == "input"} == labelled
+    assert all(attributes.get("scope") == "col" for tag, attributes in tags if tag == "th")
+    ids = {attributes.get("id") for _, attributes in tags}
+    assert {attributes["aria-labelledby"] for tag, attributes in tags if tag in ("section", "table")} <= ids
+
+
+def test_the_files_need_no_token_and_what_they_show_does(d: Dict) -> None:
+    """With a token, the page itself can be loaded without it, and knows that it has to ask for one. Everything else
+    requires the token."""
+    with client_of(d, token=TOKEN) as client:
+        page = client.get("/")
+        assert page.status_code == 200 and 'data-token="yes"' in page.text and TOKEN not in page.text
+        assert client.get("/page/page.js").status_code == 200
+        for path in ("/live", "/kv", "/status", "/pages", "/page"):
+            assert_problem(client.get(path), "bad-token")
+    with client_of(d) as client:
+        assert 'data-token="no"' in client.get("/").text
+        assert_problem(client.get("/", headers={"Host": "evil.example"}), "not-loopback")
+
+
+# -- the stream -------------------------------------------------------------------------------------------------------
+
+
+def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
+    """One event contains all that the page shows: status, members, locks, recent elections and the size on disk."""
+    with cluster(tmp_path) as nodes, serving(nodes[0]) as (port, _):
+        leading = leader_of(nodes)
+        held = nodes[1].lock("backup", info="nightly")
+        assert held.acquire()
+        nodes[0].barrier()
+        with EventSource(port, path="/live") as source:
+            assert source.headers["content-type"] == "text/event-stream; charset=utf-8"
+            said = source.message()
+            while not said["members"]:
+                said = source.message()
+        assert said["status"]["leader"] == leading.status().address
+        assert {each["address"] for each in said["members"]} == {str(node.status().address) for node in nodes}
+        assert {each["release"] for each in said["members"]} == {said["release"]}
+        (lock,) = said["locks"]
+        assert (lock["name"], lock["info"], lock["waiters"]) == ("backup", "nightly", 0)
+        assert 0 <= said["now"] - lock["since"] < 60
+        assert said["recent"]["elections"][0]["address"] == said["status"]["leader"]
+        assert said["disk_bytes"] > 4096
+        held.release()
+
+
+def test_streams_share_their_queries(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ten streams query the node as often as one does. When the last one ends, the node is no longer queried."""
+    looked: list[Live] = []
+    monkeypatch.setattr(streams, "EVERY", 0.05)
+    monkeypatch.setattr(streams, "GLANCE", 0.01)
+    describe = Live._describe
+
+    def counted(self: Live) -> str:
+        looked.append(self)
+        return describe(self)
+
+    monkeypatch.setattr(Live, "_describe", counted)
+    with ExitStack() as stack:
+        sources = [stack.enter_context(EventSource(port, path="/live")) for _ in range(10)]
+        for _ in range(5):
+            before = len(looked)
+            for source in sources:
+                source.message()
+            assert len(looked) - before <= 3
+
+    def quiet() -> bool:
+        before = len(looked)
+        time.sleep(0.3)
+        return len(looked) == before
+
+    wait_until(quiet, "the node is no longer queried")
+    with EventSource(port, path="/live") as again:
+        assert again.message()["status"]["keys"] == 0
+
+
+def test_a_stream_reports_that_its_node_has_stopped(d: Dict) -> None:
+    """If the dict is closed, the stream says that its node has stopped. When the server is stopped, the stream ends."""
+    with serving(d) as (port, served):
+        with EventSource(port, path="/live") as source:
+            while source.message()["status"]["role"] != "leader":
+                pass
+            d.close()
+            while source.message()["status"]["role"] != "stopped":
+                pass
+            served.stop()
+            while source.event() is not None:
+                pass
+        assert served.wait(5)
+
+
+# -- in another application -------------------------------------------------------------------------------------------
+
+
+def test_mounted_in_another_application(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The app works under a path of another application, even without its lifespan: page, keys, probes and metrics."""
+    monkeypatch.setattr(threads, "IDLE", 0.05)  # without a lifespan, the threads of the store end when idle
+    d["a/b"] = "value"
+    app = Starlette(routes=[Mount("/store", asgi(d, token=TOKEN))])
+    client = TestClient(app, base_url="http://localhost")
+    shown = {"Authorization": f"Bearer {TOKEN}"}
+    assert 'src="page/page.js"' in client.get("/store").text
+    assert client.get("/store/page/page.js").status_code == 200
+    assert client.get("/store/healthz").status_code == 200
+    assert_problem(client.get("/store/kv/a/b"), "bad-token")
+    assert client.get("/store/kv/a%2Fb", headers=shown).text == "value"
+    assert client.put("/store/kv/c", content="new", headers=shown).status_code == 204
+    figures = client.get("/store/metrics", headers=shown).text
+    assert 'method="PUT",route="/kv/{key}",status="204"' in figures
+    assert 'route="/page/{file}"' in figures
+    assert client.get("/other").text == "Not Found"
+    assert d["c"] == "new"

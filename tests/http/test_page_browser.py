@@ -1,0 +1,296 @@
+"""The status page in headless Chromium: what it shows, and how it follows an election."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from selenium import webdriver
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+
+from replidict import ReplicatedDict
+from tests.http.test_serve import leader_of, three
+from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.http import OPTIONS, serving
+from tests.support.http import d as d
+from tests.support.http import port as port
+from tests.support.serving import status
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+DRIVER = shutil.which("chromedriver")
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not (CHROMIUM and DRIVER), reason="needs Chromium and its driver: apt-get install chromium chromium-driver"
+    ),
+]
+
+FOLLOWS_WITHIN = 3.0
+"""How soon the page must show a new leader after its node knows of it, in seconds."""
+
+
+class Browser:
+    """A tab of Chromium, with its console and its requests."""
+
+    def __init__(self, driver: webdriver.Chrome) -> None:
+        self.driver = driver
+
+    def text(self, selector: str) -> str:
+        return str(self.driver.find_element(By.CSS_SELECTOR, selector).text)
+
+    def texts(self, selector: str) -> list[str]:
+        """Return the texts of all matching elements, read at the same time."""
+        script = "return [...document.querySelectorAll(arguments[0])].map((each) => each.innerText)"
+        return [str(each) for each in self.driver.execute_script(script, selector)]
+
+    def click(self, selector: str) -> None:
+        self.driver.find_element(By.CSS_SELECTOR, selector).click()
+
+    def type(self, selector: str, text: str) -> None:
+        field = self.driver.find_element(By.CSS_SELECTOR, selector)
+        field.clear()
+        field.send_keys(text)
+
+    def shows(self, selector: str, text: str) -> None:
+        """Wait until a matching element contains this text."""
+        wait_until(lambda: any(text in each for each in self.texts(selector)), f"{selector} shows {text!r}", 30)
+
+    def fits(self, width: int, height: int = 780) -> bool:
+        """Whether the page fits into a screen of this width."""
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": True}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        return bool(self.driver.execute_script("return document.documentElement.scrollWidth <= innerWidth"))
+
+    def complaints(self) -> list[str]:
+        """Return the new messages in the console."""
+        return [str(entry["message"]) for entry in self._log("browser")]
+
+    def _log(self, kind: str) -> list[dict[str, Any]]:
+        return list(self.driver.get_log(kind))  # type: ignore[no-untyped-call]
+
+    def hosts(self) -> set[str]:
+        """Return the hosts to which the page has sent requests."""
+        messages = [json.loads(entry["message"])["message"] for entry in self._log("performance")]
+        urls = [each["params"]["request"]["url"] for each in messages if each["method"] == "Network.requestWillBeSent"]
+        return {urlsplit(url).netloc for url in urls}
+
+
+@contextmanager
+def chromium_runs() -> Iterator[webdriver.Chrome]:
+    """Run the installed Chromium without a window. Selenium must not search the network for another one."""
+    options = webdriver.ChromeOptions()
+    options.binary_location = str(CHROMIUM)
+    for argument in ("headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "window-size=1200,900"):
+        options.add_argument(f"--{argument}")
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
+    driver = webdriver.Chrome(options=options, service=Service(DRIVER))
+    try:
+        yield driver
+    finally:
+        driver.quit()
+
+
+@pytest.fixture(scope="module")
+def chromium() -> Iterator[webdriver.Chrome]:
+    with chromium_runs() as driver:
+        yield driver
+
+
+@contextmanager
+def tab(chromium: webdriver.Chrome) -> Iterator[Browser]:
+    """Use the browser with an empty tab and a wide screen, and check that its console stays empty."""
+    browser = Browser(chromium)
+    chromium.get("about:blank")
+    browser.hosts(), browser.complaints()
+    try:
+        yield browser
+        assert browser.complaints() == []
+    finally:
+        chromium.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+        chromium.get("about:blank")
+
+
+def named_leader(rows: list[str]) -> list[str]:
+    """Return the addresses in the rows that contain "leader"."""
+    return [row.split()[0] for row in rows if "leader" in row]
+
+
+def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+    """The page shows the members, the leader and a held lock. When the leader is killed, the page soon shows the next
+    one, without a reload, an error or a request to another host."""
+    with three(tmp_path) as (nodes, urls), tab(chromium) as browser:
+        leader = leader_of(urls)
+        shown = (leader + 1) % 3
+        addresses = [str(status(url)["address"]) for url in urls]
+        learner = {"address": free_addresses(1)[0], "join": addresses[leader], "voter": False}
+        with ReplicatedDict[str, str](tmp_path / "holder", **learner) as holder:  # type: ignore[arg-type]
+            held = holder.lock("backup", info="nightly")
+            assert held.acquire()
+            chromium.get(f"{urls[shown]}/")
+            browser.driver.execute_script("window.sameDocument = true")
+            browser.shows("#locks tbody tr", "backup")
+            browser.shows("#locks tbody tr", "nightly")
+            wait_until(lambda: len(browser.texts("#members tbody tr")) == 4, "all members are there", 30)
+            rows = browser.texts("#members tbody tr")
+            assert {row.split()[0] for row in rows} >= {addresses[number] for number in range(3) if number != shown}
+            browser.shows("#members tbody tr", "this node")
+            assert named_leader(rows) == [addresses[leader]]
+            assert browser.text("#state") == "live"
+
+            nodes[leader].end(signal.SIGKILL)
+            seen: list[str] = []
+            known: list[float] = []
+
+            def follows() -> bool:
+                seen[:] = named_leader(browser.texts("#members tbody tr"))
+                assert len(seen) <= 1
+                assert "not reach" not in browser.text("#notice")
+                if not known and status(urls[shown])["leader"] not in (None, addresses[leader]):
+                    known.append(time.monotonic())
+                return bool(seen) and seen != [addresses[leader]]
+
+            wait_until(follows, "the page names another leader", 30)
+            took = time.monotonic() - min(known, default=time.monotonic())
+            elected = next(str(status(url)["leader"]) for number, url in enumerate(urls) if number != leader)
+            assert seen == [elected]
+            assert took < FOLLOWS_WITHIN, f"the page followed after {took:.1f} s"
+            browser.shows("#elections li", elected)
+            browser.shows("#notice", f"no connection to {addresses[leader]}. Writes go on as long as 2 of the 3 voters")
+            assert browser.driver.execute_script("return window.sameDocument") is True
+            assert browser.hosts() == {urls[shown].removeprefix("http://")}
+            held.release()
+
+            nodes[3 - leader - shown].end(signal.SIGKILL)
+            browser.shows("#notice", "No majority")
+            wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "no leader is shown", 30)
+
+
+def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
+    """Large numbers fit into their boxes on any screen. If there were no writes, the page says so instead of showing
+    their latency. The chart of writes begins when the node was opened."""
+    fit = """
+        document.querySelectorAll("#figures dd").forEach((each) => { each.textContent = "12,345,678,901" });
+        return [...document.querySelectorAll("#figures div")].every((each) => each.scrollWidth <= each.clientWidth)
+    """
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#took-none", "There were none")
+        browser.shows("#writes-chart .from", "1 min ago")
+        for width in (360, 1040):
+            assert browser.fits(width)
+            assert browser.driver.execute_script(fit)
+        d["k"] = 1
+        browser.shows("#p50-now", "ms")
+        assert not browser.driver.find_element(By.ID, "took-none").is_displayed()
+
+
+def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+    """The processes that share this node are listed as long as they are attached."""
+    with (
+        ReplicatedDict[str, Any](tmp_path / "d", options=OPTIONS, share=True) as d,
+        serving(d) as (port, _),
+        tab(chromium) as browser,
+    ):
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#figures", "Keys")
+        assert not browser.driver.find_element(By.ID, "processes").is_displayed()
+        program = "from replidict import ReplicatedDict; d = ReplicatedDict.attach('d'); d['a'] = 1; input()"
+        with subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stdin=subprocess.PIPE) as process:
+            browser.shows("#attached li", f"process {process.pid}")
+            assert browser.fits(360)
+            process.communicate(b"\n")
+        wait_until(lambda: browser.texts("#attached li") == [], "it is gone", 30)
+        assert not browser.driver.find_element(By.ID, "processes").is_displayed()
+
+
+def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromium: webdriver.Chrome) -> None:
+    """Keys are listed by prefix, page by page. A value is loaded when its key is opened, and always shown as text."""
+    with tab(chromium) as browser:
+        d.update({f"user/{number:03}": {"name": f"<b>User {number}</b>"} for number in range(40)})
+        d.update({"other": "x", "a b/ü?#%": b"\x00\xff", "..": "dots"})
+        d.set("user/000", "<img src=x onerror=alert(1)>", ttl=300)
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#figures", "43")
+        assert browser.texts("#keys button") == []
+        browser.type("#prefix", "user/")
+        browser.click("#browse button")
+        wait_until(lambda: len(browser.texts("#keys button")) == 30, "the first page is there", 30)
+        browser.click("#more")
+        wait_until(lambda: len(browser.texts("#keys button")) == 40, "so is the second", 30)
+        assert browser.texts("#keys pre") == []
+        browser.click("#keys li:nth-child(1) button")
+        browser.shows("#keys pre", "<img src=x onerror=alert(1)>")
+        browser.shows("#keys .value p", "expires in 4 min")
+        browser.click("#keys li:nth-child(2) button")
+        browser.shows("#keys pre", '"<b>User 1</b>"')
+        browser.click("#keys li:nth-child(1) button")
+        wait_until(lambda: len(browser.texts("#keys pre")) == 1, "it is closed again", 30)
+        for prefix, shown in (("a b", "00 ff"), ("..", "replidict get"), ("none", "")):
+            browser.type("#prefix", prefix)
+            browser.click("#browse button")
+            if shown:
+                browser.shows("#keys button", prefix)
+                browser.click("#keys button")
+                browser.shows("#keys .value", shown)
+            else:
+                browser.shows("#keys-note", "There is no such key.")
+        assert browser.fits(360) and browser.fits(320)
+
+
+def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
+    """With a token, the page asks for it before it shows anything, and reports a wrong one. It keeps the token when it
+    is reloaded, and never puts it into a URL."""
+    token = "a-token-that-nobody-guesses"
+    with serving(d, token=token) as (port, _), tab(chromium) as browser:
+        d["secret"] = "kept"
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#token h2", "asks for a token")
+        assert browser.text("#figures") == ""
+        browser.type("#token-text", "a-wrong-token")
+        browser.click("#token button")
+        browser.shows("#token-problem", "does not accept")
+        complained: list[str] = []
+
+        def complains() -> bool:
+            complained.extend(browser.complaints())  # this also removes them from the console
+            return bool(complained)
+
+        wait_until(complains, "the browser has logged the 401")
+        assert len(complained) == 1
+        browser.type("#token-text", token)
+        browser.click("#token button")
+        browser.shows("#figures", "Keys")
+        browser.driver.refresh()
+        browser.shows("#figures", "Keys")
+        browser.click("#browse button")
+        browser.shows("#keys button", "secret")
+        assert token not in browser.driver.current_url
+
+
+def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome) -> None:
+    """If the page can't reach its node, it says so, and recovers when the node is back. If the node has stopped, it
+    says that."""
+    with tab(chromium) as browser:
+        with serving(d) as (port, _):
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows("#state", "live")
+            assert browser.texts("#notice") == [""]
+        browser.shows("#notice", "does not reach its node")
+        with serving(d, port=port):
+            browser.shows("#state", "live")
+            assert browser.texts("#notice") == [""]
+            d.close()
+            browser.shows("#notice", "This node has stopped")
+        assert all("ERR_" in each for each in browser.complaints()), "only lost connections are logged"

@@ -1,0 +1,524 @@
+"""The HTTP server over real sockets: slow, greedy and malformed clients, too many connections, and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import http.client
+import json
+import logging
+import select
+import socket
+import threading
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from replidict import ReplidictError, SecurityError
+from replidict.http import limits, server
+from replidict.http.app import asgi
+from replidict.http.problems import PROBLEMS, Problem
+from replidict.http.server import HttpServer, check_protected, listening, token_of
+from replidict.logging_thread import LogThrottle
+from tests.support.clusters import Dict, free_addresses, open_member, wait_until
+from tests.support.http import OPTIONS, path_of, serving
+from tests.support.http import d as d
+from tests.support.http import port as port
+
+
+class Client:
+    """A connection that sends raw bytes and reads responses one by one."""
+
+    def __init__(self, port: int, sent: bytes = b"", *, receive_buffer: int | None = None) -> None:
+        """Connect to the server, and send the first bytes."""
+        self.socket = socket.socket()
+        if receive_buffer is not None:
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
+        self.socket.settimeout(60)
+        self.socket.connect(("127.0.0.1", port))
+        self._file = self.socket.makefile("rb")
+        if sent:
+            self.send(sent)
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._file.close()
+        self.socket.close()
+
+    def send(self, data: bytes) -> None:
+        self.socket.sendall(data)
+
+    def answer(self) -> tuple[int, bytes]:
+        return self._answer()[::2]
+
+    def problem(self) -> str:
+        """Read the next response, which must be a problem, and return its type without `urn:replidict:`."""
+        status, headers, content = self._answer()
+        body = json.loads(content)
+        assert headers["content-type"] == "application/problem+json"
+        name = str(body["type"]).removeprefix("urn:replidict:")
+        assert (body["status"], body["title"]) == PROBLEMS[name]
+        assert status == body["status"]
+        return name
+
+    def _answer(self) -> tuple[int, dict[str, str], bytes]:
+        status = 100
+        while status == 100:
+            lines = [line.decode().rstrip() for line in iter(self._file.readline, b"\r\n") if line or self._over()]
+            status = int(lines[0].split()[1])
+        headers = dict(line.lower().split(": ", 1) for line in lines[1:])
+        return status, headers, self._file.read(int(headers.get("content-length", 0)))
+
+    def _over(self) -> bool:
+        raise ConnectionError("the server has hung up")
+
+    def ends(self) -> None:
+        """Read until the server closes or resets the connection."""
+        with suppress(ConnectionError):
+            while self._file.read1():
+                pass
+
+
+@contextmanager
+def clients(port: int, requests: Collection[bytes]) -> Iterator[list[Client]]:
+    """Open a connection for each request, and send all requests before any response is read."""
+    with ExitStack() as stack:
+        found = [stack.enter_context(Client(port)) for _ in requests]
+        for client, each in zip(found, requests, strict=True):
+            client.send(each)
+        yield found
+
+
+def request(
+    port: int, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+) -> tuple[int, bytes]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as client:
+        client.request(method, path, body, headers or {})
+        response = client.getresponse()
+        return response.status, response.read()
+
+
+def put(path: str, body: bytes = b"", *headers: str, length: int | None = None) -> bytes:
+    lines = [f"PUT {path} HTTP/1.1", "Host: localhost", f"Content-Length: {len(body) if length is None else length}"]
+    return "\r\n".join([*lines, *headers]).encode() + b"\r\n\r\n" + body
+
+
+GET = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+
+# -- keys -----------------------------------------------------------------------------------------------------------
+
+
+def test_dots_are_text(d: Dict, port: int) -> None:
+    """The server does not resolve dots in paths, so keys may contain them."""
+    for path in (".", "..", "a/../b", "./a", "%2e/b"):
+        assert request(port, "PUT", f"/kv/{path}", b"v")[0] == 204
+    assert list(d) == [".", "..", "a/../b", "./a", "./b"]
+
+
+def test_a_percent_sign_that_begins_no_escape(d: Dict, port: int) -> None:
+    """A % that begins no escape is refused. It does not stand for the character %, whose URL is %25."""
+    d["%"] = d["100%"] = "v"
+    paths = ["/kv/%", "/kv/100%", "/kv/a%4", "/kv/a%zz/b"]
+    reads = [GET.replace(b"/kv/k", target.encode()) for target in (*paths, "/kv?prefix=%", "/kv?after=%0g")]
+    with Client(port) as client:
+        for sent in (*reads, *(put(path, b"x") for path in paths)):
+            client.send(sent)
+            assert client.problem() == "bad-argument"
+        client.send(GET.replace(b"/kv/k", b"/kv/100%25"))
+        assert client.answer() == (200, b"v")
+    assert d == {"%": "v", "100%": "v"}
+
+
+def test_a_body_that_is_announced_and_empty(d: Dict, port: int) -> None:
+    """A client that sends `Expect: 100-continue` but no body is answered at once, and can reuse the connection."""
+    for length in ("Content-Length: 0\r\n", ""):
+        for method, status in (("GET", 200), ("PUT", 204), ("DELETE", 204), ("PATCH", 405)):
+            d["k"] = "v"
+            head = f"{method} /kv/k HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n{length}\r\n"
+            with Client(port, head.encode()) as client:
+                assert client.answer()[0] == status
+                client.send(GET)
+                assert client.answer()[0] == (404 if method == "DELETE" else 200)
+
+
+# -- slow clients ---------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the server's time limits."""
+    monkeypatch.setattr(server, "HEAD_SECONDS", 0.3)
+    monkeypatch.setattr(server, "TAKING_SECONDS", 0.3)
+    monkeypatch.setattr(server, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr(limits, "SECONDS", 0.3)
+
+
+def test_slow_requests(hurried: None, d: Dict, port: int) -> None:
+    """A client that does not finish the head or body of its request in time gets an error and is disconnected. Nothing
+    is written."""
+    heads = [b"", b"G", b"GET /kv/k HTTP/1.1\r\nHost: local"]
+    bodies = [put("/kv/k", b"abc", length=10), put("/kv/k", b"", "Expect: 100-continue", length=1)]
+    with clients(port, [GET + b"GET", *heads, *bodies]) as slow:
+        assert slow[0].problem() == "key-absent"
+        for client in slow:
+            assert client.problem() == "request-too-slow"
+            client.ends()
+    assert d == {}
+
+
+def test_a_body_that_trickles_in(hurried: None, port: int) -> None:
+    """The time limit is for the whole body: a byte now and then does not extend it."""
+    with Client(port, put("/kv/k", length=1_000_000)) as client:
+        while not select.select([client.socket], [], [], 0.02)[0]:
+            client.send(b"x")
+        assert client.problem() == "request-too-slow"
+
+
+def test_idle_connections_stay(hurried: None, port: int) -> None:
+    """A connection that is idle between two requests is not treated as a slow one."""
+    with Client(port, GET) as idle:
+        assert idle.answer()[1]
+        for _ in range(2):
+            with Client(port) as slow:
+                assert slow.problem() == "request-too-slow"  # the time limit has passed
+        idle.send(GET)
+        assert idle.answer()[0] == 404
+
+
+def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
+    """A client that requests much and reads nothing is disconnected."""
+    d["k"] = "x" * 4_000_000
+    with Client(port, GET * 3, receive_buffer=4096) as client:
+        error = (socket.SOL_SOCKET, socket.SO_ERROR)
+        wait_until(lambda: client.socket.getsockopt(*error) == errno.ECONNRESET, "the server has cut it off")
+
+
+def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
+    """A client that keeps reading gets the whole response, however long that takes."""
+    monkeypatch.setattr(server, "TAKING_SECONDS", 2.0)
+    d["k"] = "x" * 4_000_000
+    with serving(d) as (port, served):
+        # With a small send buffer, the server notices each time that the client reads.
+        served._bound.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
+        with Client(port, GET, receive_buffer=65536) as client:
+            left = 4_000_000
+            while left > 0:
+                time.sleep(0.03)
+                part = client.socket.recv(40_000)
+                assert part, "the server has cut it off"
+                left -= len(part)
+
+
+# -- greedy clients -------------------------------------------------------------------------------------------------
+
+
+def test_too_large_a_body_is_refused_early(d: Dict, port: int) -> None:
+    """413 is sent before the body is complete. A client that finishes its body gets it, too, and can reuse the
+    connection."""
+    size = OPTIONS.max_value_bytes
+    chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n" % size
+    for begin, rest in (
+        (put("/kv/k", b"x" * 1000, length=size), b"x" * (size - 1000)),
+        (chunked + b"x" * size + b"\r\n", b"0\r\n\r\n"),
+    ):
+        with Client(port, begin) as client:
+            assert client.problem() == "body-too-large"
+            client.send(rest)
+            client.send(GET)
+            assert client.problem() == "key-absent"
+    assert d == {}
+
+
+def test_bodies_without_end(port: int) -> None:
+    """A client that keeps sending after it was refused is disconnected."""
+    with Client(port, put("/kv/k", length=2**40)) as client:
+        assert client.problem() == "body-too-large"
+        with pytest.raises(ConnectionError):
+            while True:
+                client.send(b"x" * 1_000_000)
+
+
+def test_bodies_together(monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
+    """If the bodies of several requests would take too much memory together, the latest are refused."""
+    monkeypatch.setattr(limits, "MIN_ROOM", 0)
+    size = OPTIONS.max_value_bytes - 1000
+    unfinished = [put(f"/kv/{number}", b"x" * (size - 1), length=size) for number in range(6)]
+    with serving(d) as (port, _), clients(port, unfinished) as senders:
+        refused: set[Client] = set()
+        while len(refused) < 2:
+            readable, _, _ = select.select([client.socket for client in senders], [], [], 60)
+            for client in senders:
+                if client.socket in readable and client not in refused:
+                    assert client.problem() == "busy"
+                    refused.add(client)
+        for client in senders:
+            client.send(b"x" + (put("/kv/again", b"v") if client in refused else b""))
+            assert client.answer()[0] == 204
+    assert len(d) == 5
+
+
+def test_the_size_limit_of_heads(port: int) -> None:
+    """Headers and query may have 64 KiB in total, in addition to the longest possible key. One byte more is refused
+    with 431, even before the head is complete."""
+    longest = path_of("ä" * ((OPTIONS.max_key_bytes - 4) // 2) + "a").encode()
+    bound = 64 * 1024 - len(b"Host: localhost\r\nX: \r\n")
+    one = b"GET %s HTTP/1.1\r\nHost: localhost\r\nX: %s\r\n\r\n"
+    many = b"GET /kv/k HTTP/1.1\r\nHost: localhost\r\n" + b"X: %s\r\n" % (b"x" * 105) * 1500 + b"\r\n"
+    for head, problem in {
+        one % (longest, b"x" * bound): "key-absent",
+        one % (longest, b"x" * (bound + 1)): "head-too-large",
+        one % (b"/kv/k?" + b"x" * (bound - 99), b"x" * 99): "bad-argument",
+        one % (b"/kv/k?" + b"x" * (bound - 99), b"x" * 100): "head-too-large",
+        one % (b"/kv/k", b"x" * 70_000): "head-too-large",
+        one % (b"/kv/k", b"x" * 300_000): "head-too-large",
+        many: "head-too-large",
+        b"GET /kv/" + b"x" * 400_000: "head-too-large",
+    }.items():
+        with Client(port, head) as client:
+            assert client.problem() == problem
+
+
+def test_malformed_requests(d: Dict, port: int) -> None:
+    """A request that is not valid HTTP/1.1 gets an error in the usual format, and writes nothing."""
+    chunked = b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
+    for sent in (
+        b"garbage\r\n\r\n",
+        b"\x16\x03\x01\x00\xa5\x01\x00\x00\xa1\x03\x03" + bytes(200),
+        b"GET /kv/\xff HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        b"GET /kv/k HTTP/1.1\r\n\r\n",
+        put("/kv/k", b"", "Content-Length: 5"),
+        put("/kv/k", b"", "Transfer-Encoding: gzip"),
+        chunked + b"zz\r\n",
+        chunked.replace(b"1.1", b"1.0") + b"0\r\n\r\n",
+        put("/kv/k", b"0\r\n\r\n" + GET, "Transfer-Encoding: chunked"),
+    ):
+        with Client(port, sent) as client:
+            assert client.problem() == "malformed-request", sent
+            client.socket.shutdown(socket.SHUT_WR)
+            client.ends()
+    assert d == {}
+
+
+def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog: pytest.LogCaptureFixture) -> None:
+    """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
+    affected, and the log says why."""
+    monkeypatch.setattr(server, "_log_throttle", LogThrottle("HTTP"))
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
+    monkeypatch.setattr(server, "MAX_REJECTED", 2)
+    with clients(port, [GET] * 5) as within:
+        assert {client.problem() for client in within} == {"key-absent"}
+        with clients(port, [GET] * 2) as above:
+            assert {client.problem() for client in above} == {"busy"}
+            with Client(port) as eighth:
+                eighth.ends()
+        for client in within:
+            client.send(GET)
+            assert client.problem() == "key-absent"
+    wait_until(lambda: _served(port), "there is room again")
+    wait_until(lambda: "refused, because 5 are connected" in caplog.text, "it is logged")
+
+
+def _served(port: int) -> bool:
+    try:
+        return request(port, "GET", "/kv/k")[0] == 404
+    except OSError:
+        return False
+
+
+def test_clients_that_close_their_half(port: int) -> None:
+    """A client that shuts down its sending side still gets the responses to all its pipelined requests, in order. Then
+    the server closes the connection."""
+    pipelined = b"".join(put("/kv/k", b"%d" % number) + GET for number in range(20))
+    with Client(port, pipelined + GET.replace(b"/k ", b"/k?consistency=linearizable ")) as client:
+        client.socket.shutdown(socket.SHUT_WR)
+        for number in range(20):
+            assert (client.answer(), client.answer()) == ((204, b""), (200, b"%d" % number))
+        assert client.answer() == (200, b"19")
+        client.ends()
+    for cut in (put("/kv/cut", b"v", length=2), GET[:-2], b"", put("/kv/k", b"w") + put("/kv/cut", b"v", length=2)):
+        with Client(port, cut) as client:
+            client.socket.shutdown(socket.SHUT_WR)
+            client.ends()
+
+
+def test_targets_with_a_host(d: Dict, port: int) -> None:
+    """If the request target names a host, that one counts, not the Host header."""
+    d["k"] = "v"
+    for target, problem in {
+        "http://localhost/kv/k": None,
+        "HTTP://127.0.0.1:8001/kv/k?consistency=linearizable": None,
+        "http://evil.example/kv/k": "not-loopback",
+        "http://evil@localhost/kv/k": "not-loopback",
+        "http:///kv/k": "not-loopback",
+        "http://localhost//kv/k": "about:blank",
+        "http://localhost?kv/k": "bad-argument",
+    }.items():
+        host = "localhost" if problem else "evil.example"
+        with Client(port, f"GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()) as client:
+            status, body = client.answer()
+            assert (status, body) == (200, b"v") if problem is None else json.loads(body)["type"].endswith(problem)
+
+
+def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
+    """The server sets TCP_NODELAY, so the rest of a response never waits until the client has acknowledged its
+    beginning."""
+    with serving(d) as (port, served), Client(port, GET) as client:
+        assert client.problem() == "key-absent"
+        [accepted] = served._server.server_state.connections
+        assert isinstance(accepted, server.LimitedConnection)
+        taken = accepted.transport.get_extra_info("socket")
+        assert taken.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+
+
+# -- shutdown -------------------------------------------------------------------------------------------------------
+
+
+def test_requests_in_progress_are_finished(tmp_path: Path) -> None:
+    """A server that is stopped accepts no more connections, and finishes the requests in progress."""
+    addresses = free_addresses(2)
+    with open_member(tmp_path, addresses, 0) as d, serving(d) as (port, served), Client(port) as client:
+        client.send(put("/kv/k?timeout=60", b"v"))
+        with Client(port, GET) as idle:
+            assert idle.answer()[1]  # so the first request has arrived, too
+            served.stop()
+            idle.ends()
+        wait_until(lambda: not _listens(port), "nobody listens any more")
+        with open_member(tmp_path, addresses, 1):
+            assert client.answer()[0] == 204
+            client.ends()
+        served.wait()
+        assert d["k"] == "v"
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def test_requests_that_wait_for_a_majority(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """While many requests wait for a majority, probes and reads are answered. A request that outlasts the shutdown
+    timeout gets `outcome-unknown` if it has begun to write, and `closed` otherwise."""
+    monkeypatch.setattr(server, "GRACE_SECONDS", 1)
+    writes = [
+        *[put("/kv/k?timeout=60", b"v")] * 70,
+        put("/kv/k?timeout=60", b"v", "If-None-Match: *"),
+        put("/kv/k?timeout=60", b"v", 'If-Match: "1"'),
+        b"DELETE /kv/k?timeout=60 HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    ]
+    others = [put("/kv/k?timeout=60", b"v", length=2), GET.replace(b"/k ", b"/k?consistency=linearizable&timeout=60 ")]
+    sent = writes + others
+    with open_member(tmp_path, free_addresses(2), 0) as d, serving(d) as (port, served), clients(port, sent) as asking:
+        figure = f"requests_under_way {len(sent) + 1}.0".encode()  # the request for the metrics counts, too
+        wait_until(lambda: figure in request(port, "GET", "/metrics")[1], "all are in progress")
+        assert [request(port, "GET", path)[0] for path in ("/healthz", "/readyz", "/kv/k")] == [200, 503, 404]
+        served.stop()
+        assert [client.problem() for client in asking] == ["outcome-unknown"] * len(writes) + ["closed"] * len(others)
+
+
+def test_two_signals_are_no_error(d: Dict, caplog: pytest.LogCaptureFixture) -> None:
+    """Pressing Ctrl-C twice logs no error."""
+    with serving(d) as (_, served):
+        served.stop()
+        served.stop()
+        assert served.wait(60)
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+# -- addresses and tokens -------------------------------------------------------------------------------------------
+
+
+def test_where_it_listens() -> None:
+    """Without a host, the server listens on loopback. Invalid addresses are refused."""
+    for address, host in ((":0", "127.0.0.1"), ("localhost:0", "127.0.0.1"), ("[::1]:0", "::1")):
+        with listening(address) as bound:
+            assert bound.getsockname()[0] == host
+            check_protected(bound, None)
+    invalid = ["8001", "localhost", ":x", ":65536", "::1:8001", "[::1]8001", "", ":-1", "[fe80::1%nowhere]:1", "a..b:1"]
+    for address in invalid:
+        with pytest.raises(ReplidictError, match=r"address|can't listen"):
+            listening(address)
+
+
+def test_an_address_in_use(d: Dict) -> None:
+    """A port that is in use is refused, and the error names it. That includes a port on which another socket, such as
+    the node's, starts to listen after the server has bound it."""
+    with listening(":0") as bound, socket.socket() as node:
+        node.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        node.bind(bound.getsockname())
+        node.listen()
+        port = bound.getsockname()[1]
+        with pytest.raises(ReplidictError, match=rf"can't listen on :{port}.*in use"):
+            listening(f":{port}")
+        with pytest.raises(ReplidictError, match=rf"{port}.*in use.*choose another port"):
+            HttpServer(asgi(d), bound, OPTIONS).start()
+
+
+def test_off_loopback_needs_a_token() -> None:
+    """Without a token, the server refuses to listen on addresses other than loopback."""
+    for address in ("0.0.0.0:0", "[::]:0"):
+        with listening(address) as bound:
+            with pytest.raises(SecurityError, match="--http-token-file"):
+                check_protected(bound, None)
+            check_protected(bound, "x" * 8)
+
+
+def test_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The token is read from a file, or else from the environment. Empty, short or malformed tokens are refused, and
+    errors never show them."""
+    file = tmp_path / "token"
+    monkeypatch.delenv("REPLIDICT_HTTP_TOKEN", raising=False)
+    assert token_of(None) is None
+    monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", "from-the-environment")
+    assert token_of(None) == "from-the-environment"
+    file.write_text("\ufefffrom-the-file\r\n", encoding="utf-8")  # as editors on Windows write it
+    assert token_of(file) == "from-the-file"
+    for wrong in ("", "   \n", "secr3t", "two words!", "schlüssel-ä"):
+        file.write_text(wrong)
+        with pytest.raises(SecurityError, match="token") as caught:
+            token_of(file)
+        assert not wrong.strip() or wrong not in str(caught.value)
+        monkeypatch.setenv("REPLIDICT_HTTP_TOKEN", wrong)
+        with pytest.raises(SecurityError, match="REPLIDICT_HTTP_TOKEN"):
+            token_of(None)
+    with pytest.raises(SecurityError, match="no-such"):
+        token_of(tmp_path / "no-such")
+
+
+# -- bulkheads ------------------------------------------------------------------------------------------------------
+
+
+def test_a_bulkhead_is_bounded() -> None:
+    """A bulkhead limits how many calls run and how many wait, and refuses the rest. A call that waits for too long
+    never runs."""
+    go = threading.Event()
+    ran: list[str] = []
+
+    async def check() -> None:
+        bulkhead = limits.Bulkhead("test", 1, 2)
+
+        def work(name: str) -> str:
+            go.wait(30)
+            ran.append(name)
+            return name
+
+        first = asyncio.ensure_future(bulkhead.run(lambda: work("first"), 30.0))
+        second = asyncio.ensure_future(bulkhead.run(lambda: work("second"), 30.0))
+        late = asyncio.ensure_future(bulkhead.run(lambda: work("late"), 0.01))
+        await asyncio.sleep(0.05)
+        with pytest.raises(Problem, match="too many"):
+            await bulkhead.run(lambda: work("above"), 30.0)
+        go.set()
+        assert (await first, await second) == ("first", "second")
+        with pytest.raises(Problem, match="did not begin"):
+            await late
+        assert await bulkhead.run(lambda: work("again"), 30.0) == "again"
+        bulkhead.close()
+
+    asyncio.run(check())
+    assert ran == ["first", "second", "again"]

@@ -1,0 +1,144 @@
+"""GET /watch over real sockets: events, resuming, limits, and how a stream ends."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict import Options, ReplicatedDict
+from replidict.http import server, streams
+from tests.contrib.test_opened import Unreadable
+from tests.http.test_server import clients, request
+from tests.support.clusters import Dict, wait_until
+from tests.support.event_source import EventSource
+from tests.support.http import OPTIONS, serving
+from tests.support.http import d as d
+from tests.support.http import port as port
+
+
+@pytest.fixture(autouse=True)
+def rare_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable heartbeats: a stream must notice without them that its client has disconnected."""
+    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 1000.0)
+
+
+def test_changes_arrive_as_events(d: Dict, port: int) -> None:
+    """Each command is one event, whose id is its revision. Keys that are not of type str are left out, and values that
+    JSON can't represent are marked."""
+    with EventSource(port, "?prefix=a&after=0") as source:
+        assert source.headers["content-type"] == "text/event-stream; charset=utf-8"
+        d["a"] = "x"
+        d["b"] = 1
+        d.update({"a": [1, (2, b"3")], "ab": {4}, 5: 6, "ac": math.nan})
+        del d["a"]
+        first = source.message()
+        assert first == {"revision": 1, "events": [{"kind": "set", "key": "a", "value": "x", "previous": None}]}
+        assert source.last_id == "1"
+        assert source.message() == {"revision": 3, "events": [
+            {"kind": "set", "key": "a", "value": [1, [2, "Mw=="]], "previous": "x"},
+            {"kind": "set", "key": "ab", "value": [4], "previous": None},
+            {"kind": "set", "key": "ac", "value": None, "previous": None, "unshown": "JSON can't represent this float"},
+        ]}  # fmt: skip
+        last = source.message()
+        assert last == {"revision": 4, "events": [{"kind": "delete", "key": "a", "previous": [1, [2, "Mw=="]]}]}
+    wait_until(lambda: d.status().watchers == 0, "the stream has ended")
+
+
+def test_a_client_resumes(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`Last-Event-ID` takes precedence over `after=`. Heartbeats advance the id even if no change matches the
+    prefix."""
+    for number in range(5):
+        d["a"] = number
+    with EventSource(port, "?after=0", last_id="3") as source:
+        assert source.message()["revision"] == 4
+    monkeypatch.setattr(streams, "HEARTBEAT_SECONDS", 0.05)
+    with EventSource(port, "?prefix=z") as source:
+        assert next(source._lines) == ":"  # the stream has begun
+        d["a"] = "not of interest"
+        assert "id: 6" in source._lines
+        d["z"] = 1
+        assert source.message()["revision"] == 7
+
+
+def test_lost_history_is_reported(tmp_path: Path) -> None:
+    """If the history does not reach back to `after=`, the response is 410. If a slow client falls behind the history,
+    its stream ends with the event `history-lost`."""
+    options = Options(durability="process", history_entries=3)
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=options) as d, serving(d) as (port, _):
+        for number in range(10):
+            d["a"] = number
+        status, body = request(port, "GET", "/watch?after=2")
+        assert status == 410 and json.loads(body)["type"] == "urn:replidict:history-lost"
+        with EventSource(port) as source:
+            assert next(source._lines)  # the stream has begun
+            d.update(dict.fromkeys("abcd", 0))  # more than the history holds
+            assert source.event() == ("history-lost", {"oldest": 11, "current": 11})
+            assert source.event() is None
+
+
+def test_arguments(port: int) -> None:
+    """Invalid parameters are refused, and HEAD returns the status of GET."""
+    for query in ("?after=x", "?after=-1", "?after=", "?key=a", "?prefix=a&prefix=b"):
+        status, body = request(port, "GET", f"/watch{query}")
+        assert (status, json.loads(body)["type"]) == (400, "urn:replidict:bad-argument")
+    assert request(port, "GET", "/watch?after=0", headers={"Last-Event-ID": "x"})[0] == 400
+    assert request(port, "HEAD", "/watch") == (200, b"")
+
+
+def test_waiting_reads_no_value(tmp_path: Path) -> None:
+    """A value under the empty key that can't be decoded does not affect requests that don't read it."""
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=OPTIONS, codec=Unreadable()) as d, serving(d) as (port, _):
+        d[""] = "x"
+        assert request(port, "GET", "/kv?max_staleness=60") == (200, b'{"keys": [""], "next": null}\n')
+        with EventSource(port) as source:
+            assert source.status == 200
+
+
+@pytest.mark.parametrize("path", ["/watch", "/live"])
+def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If many clients connect at once, as after a restart, only the maximum number is accepted. Once they have
+    disconnected, there is room again."""
+    monkeypatch.setattr(streams, "MAX_WATCHES", 2)
+    monkeypatch.setattr(streams, "MAX_PAGES", 2)
+    with clients(port, [f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()] * 20) as many:
+        answers = [client.socket.recv(12) for client in many]
+    assert sorted(answers) == [b"HTTP/1.1 200"] * 2 + [b"HTTP/1.1 503"] * 18
+
+    def let_in() -> bool:
+        with EventSource(port, path=path) as source:
+            return source.status == 200
+
+    wait_until(let_in, "there is room again")
+
+
+def test_only_a_client_that_reads_nothing_is_disconnected(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stream that its client does not read is closed after a while. One that is read stays open."""
+    monkeypatch.setattr(server, "TAKING_SECONDS", 1.5)
+    monkeypatch.setattr(server, "CHECK_SECONDS", 0.1)
+    with EventSource(port, "?prefix=k") as reader, EventSource(port, "?prefix=k") as idle:
+        assert next(reader._lines) and next(idle._lines)
+        number = 0
+        while d.status().watchers == 2:  # until the idle client is disconnected
+            number += 1
+            d["k"] = f"{number}" + "x" * 300_000
+            assert reader.message()["events"][0]["value"].startswith(f"{number}x")
+            assert number < 2_000
+        d["k"] = "still there"
+        assert reader.message()["events"][0]["value"] == "still there"
+
+
+def test_streams_end_with_the_server_or_the_dict(d: Dict) -> None:
+    """Streams end at once when the server is stopped, and when its dict is closed."""
+    with serving(d) as (port, served), EventSource(port) as source:
+        assert next(source._lines)
+        served.stop()
+        assert source.event() is None
+        assert served.wait(5), "it does not wait for streams"
+    with serving(d) as (port, _), EventSource(port) as source:
+        assert next(source._lines)
+        d.close()
+        assert source.event() is None

@@ -1,0 +1,280 @@
+"""The index of keys in order: it is correct even if keys change while it is filled, and exists only if it is needed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from replidict import ReplicatedDict
+from replidict.machine import commands as cmd
+from replidict.machine import key_map
+from replidict.machine.codec import encode, encode_key
+from replidict.machine.key_map import KeyIndex, KeyMap
+from replidict.machine.outcomes import Item
+from replidict.machine.state_machine import StateMachine
+from replidict.node import reads
+from replidict.node.reads import keys_in_order, pairs_in_order, within_a_step
+from tests.api.test_dict import QUICK
+from tests.machine.test_state_machine import do, holding, opened, perform
+from tests.support.clusters import Dict
+from tests.support.storage import put
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as opened:
+        yield opened
+
+
+def held(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    held = machine.copy()
+    texts = sorted(key for key in held if isinstance(key, str))
+    return texts, sorted(item.key for key, item in held.items() if not isinstance(key, str))
+
+
+def indexed(machine: StateMachine) -> tuple[list[str], list[bytes]]:
+    index = machine.key_index
+    assert index is not None
+    texts, others = index.texts("", None, None), index.others(None, None)
+    assert texts is not None and others is not None
+    return texts, others
+
+
+_keys = st.sampled_from(["a", "ab", "b", 1, True, (1,), None])
+_operations = st.one_of(
+    st.builds(put, _keys, st.integers(0, 3)),
+    st.builds(cmd.Delete, _keys.map(encode_key)),
+    st.builds(cmd.PopItem),
+    st.builds(lambda key: cmd.Update([(encode_key(key), encode(1)), (encode_key("z"), encode(2))]), _keys),
+    st.builds(cmd.Clear),
+    st.builds(cmd.DeletePrefix, st.sampled_from(["", "a", "b"])),
+    st.builds(lambda key: cmd.Transact([], [cmd.Delete(encode_key(key)), put("a", 1)]), _keys),
+)
+_lists = st.lists(_operations, max_size=8)
+
+
+class _Halfway(dict[Any, Any]):
+    """A copy of a map that calls a function when somebody begins to iterate."""
+
+    def __init__(self, items: Mapping[Any, Item], then: Any) -> None:
+        super().__init__(items)
+        self._then = then
+
+    def __iter__(self) -> Iterator[Any]:
+        self._then()
+        self._then = lambda: None
+        return super().__iter__()
+
+
+@given(_lists, _lists, _lists)
+def test_nothing_is_left_out(before: list[Any], meanwhile: list[Any], after: list[Any]) -> None:
+    """The index has exactly the machine's keys, whichever operations are applied before, while and after it is filled.
+    An index that the machine dropped meanwhile is not checked, because nobody uses it."""
+    machine = holding(*before)
+    index = machine.key_index = KeyIndex()
+    early, late = meanwhile[:3], meanwhile[3:]
+    perform(machine, *early)
+    index.fill(_Halfway(machine.copy(), lambda: perform(machine, *late)))
+    if machine.key_index is index:
+        assert indexed(machine) == held(machine)
+    for operation in after:
+        do(machine, operation)
+        if machine.key_index is index:
+            assert indexed(machine) == held(machine)
+
+
+@given(_lists, _lists, _lists, st.booleans())
+def test_a_large_map_is_read_while_it_changes(
+    before: list[Any], meanwhile: list[Any], late: list[Any], backwards: bool
+) -> None:
+    """Readers of a map that is too large to copy see its state at one moment, even if operations are applied between
+    any two keys that they read."""
+    machine = holding(*before)
+    expected = [(key, item) for key, item in machine.copy().items()]
+    with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
+        moment = machine.copy()
+    assert isinstance(moment, key_map.Moment)
+    perform(machine, *meanwhile)
+    found = []
+    with mock.patch.object(key_map, "PART", 1):
+        for pair in reversed(moment.items()) if backwards else moment.items():
+            found.append(pair)
+            if late:
+                do(machine, late.pop())
+    assert found == (expected[::-1] if backwards else expected)
+    assert [*moment.items()] == expected and [*moment] == [key for key, _ in expected] and len(moment) == len(expected)
+    assert all(moment.get(key) == item for key, item in expected)
+    del moment
+    do(machine, put("last", 1))
+    assert not machine._moments, "nothing is kept once the reader is gone"
+
+
+def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copying a dict blocks all threads, so a large one is never copied."""
+
+    class Large(dict[Any, Any]):
+        def copy(self) -> dict[Any, Any]:
+            raise AssertionError("it was copied")
+
+    machine = holding(*(put(key, 1) for key in "bca"))
+    machine.items = machine.readable = Large(machine.items)
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 2)
+    assert [*machine.copy()] == [key for key, _ in machine.pairs()] == ["b", "c", "a"]
+    assert [key for key, _ in pairs_in_order(machine, "", None, 2)[1]] == ["a", "b"]
+
+
+@pytest.mark.parametrize("read", [KeyMap.count, lambda machine: len(pairs_in_order(machine, "", None, None)[1])])
+def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.MonkeyPatch, read: Any) -> None:
+    """While a command with several keys is being applied, counting or scanning the keys of a large dict waits until it
+    is done. Neither reads the whole dict."""
+    machine = holding(*(put(key, 1) for key in "abc"))
+    pairs_in_order(machine, "", None, 1)  # builds the index
+    machine.revision += 1
+    at_rest = machine._overlay({"a": None})
+
+    def finish() -> None:
+        machine.items.pop("a", None)
+        machine.readable, machine.settled = at_rest, machine.revision
+
+    copied = mock.Mock(side_effect=AssertionError("it was copied"))
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
+    monkeypatch.setattr(key_map, "pause", finish)
+    monkeypatch.setattr(reads, "pause", finish)
+    monkeypatch.setattr(key_map.Overlay, "copy", copied)
+    monkeypatch.setattr(KeyMap, "copy", copied)
+    assert read(machine) == 2
+
+
+@pytest.mark.parametrize(("method", "read"), [("copy", lambda machine: len(machine.copy())), ("__len__", KeyMap.count)])
+def test_nobody_sees_half_a_change(monkeypatch: pytest.MonkeyPatch, method: str, read: Any) -> None:
+    """Without the GIL, a reader may copy or count the keys while a command moves them one by one. It then tries
+    again."""
+    machine = opened()
+    machine.key_index = KeyIndex()  # with an index, keys are moved one by one
+    put_in, halves = key_map._put_in, []
+
+    def moved(items: dict[Any, Item], key: Any, item: Item | None) -> None:
+        put_in(items, key, item)
+        halves.append({**items})
+
+    def disturbed(items: dict[Any, Item]) -> Any:
+        if not halves:
+            pairs = [(encode_key(key), encode(1)) for key in "ab"]
+            machine.show(machine.make_items("ab", pairs, [machine.revision] * 2), in_place=True)
+            return getattr(halves[0], method)()
+        return getattr(dict, method)(items)
+
+    machine.items = machine.readable = type("Shared", (dict,), {method: disturbed})()
+    machine.revision += 1  # the command begins before the reader does
+    monkeypatch.setattr(key_map, "COPY_AT_ONCE", 100_000)
+    monkeypatch.setattr(key_map, "_put_in", moved)
+    assert (read(machine), len(halves[0])) == (2, 1)
+
+
+def test_few_keys_of_many_are_removed_by_the_index() -> None:
+    """With an index, removing a prefix does not look at all keys. The changes are in order of insertion with and
+    without it."""
+
+    class Large(dict[Any, Any]):
+        def __iter__(self) -> Any:
+            raise AssertionError("all keys were looked at")
+
+    told = []
+    for indexed_first in (False, True):
+        machine = holding(cmd.Update([(encode_key(f"k{number}"), encode(1)) for number in range(399, -1, -1)]))
+        if indexed_first:
+            pairs_in_order(machine, "", None, 1)
+            machine.items = machine.readable = Large(machine.items)
+        machine.take_events()
+        assert do(machine, cmd.DeletePrefix("k39")) == 11 and machine.count() == 389
+        told.append([change.key for change in chain(*machine.take_events())])
+    assert told[0] == told[1] == [encode_key(key) for key in (*(f"k{n}" for n in range(399, 389, -1)), "k39")]
+
+
+def test_a_prefix_is_gone_before_its_first_key_is_popped() -> None:
+    """While the keys of a prefix leave the map one by one, readers see none of them, and all others."""
+    seen = []
+
+    class Watched(dict[Any, Any]):
+        def pop(self, key: Any) -> Any:  # type: ignore[override]
+            seen.append(([key for key in ("a1", "a2", "b", 1) if machine.find(key)], [*machine.readable.copy()]))
+            return super().pop(key)
+
+    machine = holding(cmd.Update([(encode_key(key), encode(1)) for key in ("a1", "b", 1, "a2")]))
+    machine.items = machine.readable = Watched(machine.items)
+    assert do(machine, cmd.DeletePrefix("a")) == 2
+    assert seen == [(["b", 1], ["b", 1])] * 2
+
+
+def test_a_snapshot_ends_the_index() -> None:
+    """Installing a snapshot replaces all keys, so it drops the index."""
+    machine = opened()
+    machine.key_index = KeyIndex()
+    machine.load([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2)
+    assert machine.key_index is None and machine.settled == machine.revision == 5
+
+
+def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
+    """Writes and plain reads create no index. The first scan does, and later ones use it."""
+    d.update({"a": 1, "b": 2})
+    assert list(d) == ["a", "b"] and d._machine.key_index is None
+    d.scan()
+    index = d._machine.key_index
+    d["c"] = 3
+    assert d.scan("c") == [("c", 3)] and d._machine.key_index is index
+
+
+def test_keys_of_other_types_come_last(d: Dict) -> None:
+    """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
+    them."""
+    d.update({"b": 1, 2: 1, "a": 1, (1,): 1})
+    node = d._machine
+    others = sorted(encode_key(key) for key in (2, (1,)))
+    assert keys_in_order(node, "", None, None) == (["a", "b"], others)
+    assert keys_in_order(node, "", None, 3) == (["a", "b"], others[:1])
+    assert keys_in_order(node, "", None, 2) == (["a", "b"], [])
+    assert keys_in_order(node, "", others[0], 5) == ([], others[1:])
+    assert keys_in_order(node, "a", None, None) == (["a"], [])
+
+
+def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
+    """If an entry begins to be applied between two reads, both are repeated. The revision that is returned as surely
+    included does not count an entry that is still being applied."""
+    machine = d._machine
+    d.increment("y")
+    before = machine.revision
+    steps = iter([1, 0, 0, 0])
+
+    def read() -> int:
+        machine.revision += next(steps)  # as if an entry began to be applied
+        return machine.revision
+
+    assert within_a_step(machine, read) == (before, before + 1)
+    machine.settled = machine.revision
+    assert within_a_step(machine, read) == (before + 1, before + 1)
+    assert d.scan("y") == [("y", 1)]
+    machine.settled -= 1  # as if an entry were being applied: the page is read from a copy, without waiting
+    assert pairs_in_order(machine, "y", None, None)[0] == before
+
+
+def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If changes keep disturbing a scan, it reads the pairs from a copy."""
+    d.update({f"k{number}": number for number in range(50)} | {1: 1})
+    texts = KeyIndex.texts
+
+    def disturbed(self: KeyIndex, *arguments: Any) -> list[str] | None:
+        found = texts(self, *arguments)
+        if self is d._machine.key_index:
+            d["k1"] = d["k1"] + 1
+        return found
+
+    monkeypatch.setattr(KeyIndex, "texts", disturbed)
+    revision, pairs = pairs_in_order(d._machine, "k1", "k10", 3)
+    assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision

@@ -1,0 +1,532 @@
+"""Backups of a node in use, and clusters that are restored from them (docs/backup.md)."""
+
+from __future__ import annotations
+
+import datetime as dt
+import gc
+import itertools
+import logging
+import os
+import re
+import shutil
+import sqlite3
+import sys
+import threading
+import time
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from replidict import ClosedError, HistoryLost, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict.node import backups
+from replidict.operating_system import user_id
+from replidict.storage import directory, offline, schema, snapshot
+from replidict.storage.directory import FILE_NAME
+from tests.support.clusters import Dict, cluster, free_addresses, host_of, wait_until
+from tests.support.storage import small_disk
+
+as_root = pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    """An open node without a network, with three keys that are not in alphabetical order."""
+    with ReplicatedDict[Any, Any](tmp_path / "d") as opened:
+        opened.update(c=1, a=[2, None], b=(3,))
+        yield opened
+
+
+def restored(backup: Path, path: Path) -> dict[Any, Any]:
+    ReplicatedDict.restore(backup, path)
+    with ReplicatedDict[Any, Any](path) as opened:
+        return opened.snapshot()
+
+
+def damage_a_row(path: Path) -> None:
+    """Change a value in a node's database, like a disk that corrupts data."""
+    with closing(sqlite3.connect(path / FILE_NAME)) as db, db:
+        db.execute("UPDATE state SET value = x'f00d' WHERE position = (SELECT min(position) FROM state)")
+
+
+def left_in(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
+
+
+# -- one backup -----------------------------------------------------------------------------------------------------
+
+
+def test_it_records_its_origin(d: Dict, tmp_path: Path) -> None:
+    """The backup file records its cluster, node and time. `backup` returns its size, keys, revision and index."""
+    before = dt.datetime.now(dt.UTC).replace(microsecond=0)
+    made = d.backup(tmp_path / "b")
+    status = d.status()
+    assert (made.path, made.revision, made.index, made.keys) == (tmp_path / "b", 1, status.applied_index, 3)
+    held = snapshot.check(tmp_path / "b")
+    assert held.origin is not None and held.size == made.size == made.path.stat().st_size
+    assert held.origin == schema.Origin(status.cluster_id, status.node_id, "local", held.origin.taken_at)
+    assert before <= dt.datetime.fromisoformat(held.origin.taken_at) <= dt.datetime.now(dt.UTC)
+    assert sys.platform == "win32" or made.path.stat().st_mode & 0o077 == 0, "only this user can read it"
+
+
+def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
+    """`backup` refuses a path that exists, even a broken link, before it does anything, and leaves it unchanged."""
+    (tmp_path / "b").write_text("precious")
+    links = [] if sys.platform == "win32" else ["link"]  # Windows lets only administrators create links
+    for name in links:
+        (tmp_path / name).symlink_to(tmp_path / "nowhere")
+    commits = host_of(d).node.store.commits
+    before = left_in(tmp_path)
+    for name in ("b", "d", *links):
+        with pytest.raises(FileExistsError, match=name):
+            d.backup(tmp_path / name)
+    assert (tmp_path / "b").read_text() == "precious"
+    assert (left_in(tmp_path), host_of(d).node.store.commits) == (before, commits)
+
+
+def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
+    """Of several simultaneous backups to the same path, one succeeds and the others are refused."""
+
+    with ThreadPoolExecutor(4) as threads:
+        backing_up = [threads.submit(d.backup, tmp_path / "b") for _ in range(4)]
+    assert [type(each.exception()) for each in backing_up if each.exception()] == [FileExistsError] * 3
+    assert left_in(tmp_path) == ["b", "d"]
+
+
+@pytest.mark.parametrize("path", ["", ".", "/", None, 3])
+def test_a_path_that_makes_no_sense(d: Dict, path: Any) -> None:
+    """A path that can't be that of a file raises a `ValueError` that says so."""
+    with pytest.raises(ValueError, match="path="):
+        d.backup(path)
+
+
+def test_a_place_that_cant_be_written(d: Dict, tmp_path: Path) -> None:
+    """If the target's directory is missing or is a file, the error names the target, and the node keeps running."""
+    (tmp_path / "file").touch()
+    for target in (tmp_path / "missing" / "b", tmp_path / "file" / "b"):
+        with pytest.raises(
+            ReplidictError, match=rf"{re.escape(str(target))}: no backup was made.*node keeps running"
+        ) as caught:
+            d.backup(target)
+        assert not isinstance(caught.value, StorageError)
+    d["still"] = "here"
+
+
+@as_root
+def test_a_full_disk_at_the_target(d: Dict, tmp_path: Path) -> None:
+    """If the target's disk is full, the error names the target, no file is left there, and the node keeps running."""
+    d["big"] = b"x" * 3_000_000
+    with small_disk(tmp_path / "small", "1m"):
+        with pytest.raises(ReplidictError, match=r"small/b: no backup was made.*full") as caught:
+            d.backup(tmp_path / "small" / "b")
+        assert not isinstance(caught.value, StorageError)
+        assert left_in(tmp_path / "small") == []
+    d["still"] = "here"
+    assert d.backup(tmp_path / "b").keys == 5
+
+
+@as_root
+def test_room_is_left_on_the_nodes_own_disk(tmp_path: Path) -> None:
+    """A backup to the node's own disk gives up before that is full, because the node needs space to continue."""
+    with small_disk(tmp_path / "small", "40m"):
+        with ReplicatedDict[int, bytes](tmp_path / "small" / "d") as d:
+            for number in range(12):
+                d[number] = b"x" * 1_000_000
+            with pytest.raises(ReplidictError, match=r"no backup was made.*16 MiB to continue"):
+                d.backup(tmp_path / "small" / "b")
+            assert left_in(tmp_path / "small") == ["d"]
+            d[100] = b"x" * 1_000_000
+            assert d.backup(tmp_path / "elsewhere").keys == 13
+        assert len(restored(tmp_path / "elsewhere", tmp_path / "r")) == 13
+
+
+def test_a_damaged_row_stops_the_node(d: Dict, tmp_path: Path) -> None:
+    """A backup that finds the node's own database damaged fails, and the node stops with the same error."""
+    d.backup(tmp_path / "good")
+    damage_a_row(tmp_path / "d")
+    with pytest.raises(StorageError, match=rf"{FILE_NAME}.*checksum of state row 1 is wrong.*has stopped"):
+        d.backup(tmp_path / "b")
+    wait_until(lambda: d.status().role == "stopped", "the node has stopped")
+    with pytest.raises(StorageError, match="checksum"):
+        d["k"] = 1
+    assert left_in(tmp_path) == ["d", "good"]
+
+
+@pytest.mark.parametrize("during", ["the copy", "the check"])
+def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, during: str) -> None:
+    """`close` doesn't wait for a running backup. That raises `ClosedError` and leaves no file, and the directory can be
+    reopened immediately."""
+    monkeypatch.setattr(snapshot, "STEPS_A_ROW", 1 if during == "the copy" else 1 << 20)
+    monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
+    monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
+    arrived, check = threading.Event(), Mock(wraps=snapshot.check)
+    monkeypatch.setattr(snapshot, "check", check)
+    d = ReplicatedDict[str, int](tmp_path / "d")
+    d.update({f"k{number}": number for number in range(1000)})
+
+    looked = 0
+
+    def wait_a_little() -> None:
+        nonlocal looked
+        looked += 1
+        arrived.set()
+        wait_until(lambda: host_of(d).backups._ended is not None, "the dict is closed")
+        if during == "the copy":
+            deadline = time.monotonic() + 0.2
+            while time.monotonic() < deadline:
+                assert host_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
+
+    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else wait_a_little())
+    with ThreadPoolExecutor(1) as thread:
+        backing_up = thread.submit(d.backup, tmp_path / "b")
+        assert arrived.wait(30)
+        d.close()
+        with ReplicatedDict[str, int](tmp_path / "d") as again:
+            assert len(again) == 1000
+    assert isinstance(backing_up.exception(), ClosedError)
+    assert (looked, check.call_count) == (1, during == "the check")
+    assert left_in(tmp_path) == ["d"]
+
+
+def test_a_check_lets_others_run(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The check of a snapshot pauses every few hundred rows, so that the node's thread can take the GIL."""
+    d.update((number, number) for number in range(3000))
+    made = d.backup(tmp_path / "b")
+    pauses: list[float] = []
+    monkeypatch.setattr(snapshot, "time", SimpleNamespace(sleep=pauses.append))
+    snapshot.check(made.path)
+    assert pauses.count(snapshot.PAUSE) >= 3000 // snapshot.CHECK_ROWS
+
+
+def test_a_follower_has_what_it_acknowledged(tmp_path: Path) -> None:
+    """A follower's backup includes the writes that were made through this follower."""
+    with cluster(tmp_path) as nodes:
+        for number, node in enumerate(nodes):
+            node[f"k{number}"] = number
+            node.backup(tmp_path / f"b{number}")
+    for number in range(3):
+        assert restored(tmp_path / f"b{number}", tmp_path / f"r{number}")[f"k{number}"] == number
+
+
+# -- restore --------------------------------------------------------------------------------------------------------
+
+
+def test_a_restored_dict(d: Dict, tmp_path: Path) -> None:
+    """A restored dict has the backup's values, types, insertion order, revisions and indices. Its cluster id and node
+    id are new, it has no sessions, and it never reuses a revision of the old cluster."""
+    d["a"] = "changed"
+    del d["c"]
+    d["c"] = "last"
+    made, before = d.backup(tmp_path / "b"), d.status()
+    versions = {key: d.versioned(key) for key in d}
+    later = d.set("a", "after the backup")
+    ReplicatedDict.restore(tmp_path / "b", tmp_path / "r")
+    with ReplicatedDict[Any, Any](tmp_path / "r") as r:
+        assert list(r.items()) == [("a", "changed"), ("b", (3,)), ("c", "last")]
+        assert {key: r.versioned(key) for key in r} == versions
+        assert not host_of(r).node.machine.sessions
+        after = r.status()
+        assert (after.revision > later, after.keys) == (True, 3)
+        assert after.applied_index >= made.index
+        assert r.set("new", 1) == after.revision + 1 < 2**53, "in JavaScript it would be another number"
+        with pytest.raises(HistoryLost):
+            r.watch(after=later)
+        assert list(r)[-1] == "new"
+        assert r.status().term > before.term
+        assert after.cluster_id != before.cluster_id and after.node_id != before.node_id
+    with ReplicatedDict[Any, Any](tmp_path / "r") as r:
+        assert r["new"] == 1
+
+
+def test_restored_twice_is_two_clusters(d: Dict, tmp_path: Path) -> None:
+    """Two nodes that are restored from the same backup belong to different clusters."""
+    d.backup(tmp_path / "b")
+    ids = set()
+    for name in ("r1", "r2"):
+        ReplicatedDict.restore(tmp_path / "b", tmp_path / name, address="127.0.0.1:7999")
+        identity = offline.inspect(tmp_path / name).identity
+        assert identity.address == "127.0.0.1:7999"
+        ids |= {identity.cluster_id, identity.node_id}
+    assert len(ids) == 4
+
+
+def test_restored_with_an_address(d: Dict, tmp_path: Path) -> None:
+    """A node restored with `address` leads its own cluster there, and can only be opened with that address."""
+    (address,) = free_addresses(1)
+    d.backup(tmp_path / "b")
+    ReplicatedDict.restore(tmp_path / "b", tmp_path / "r", address=address.replace("127.0.0.1", "LOCALHOST"))
+    with pytest.raises(ValueError, match="belongs to the node localhost"):
+        ReplicatedDict[Any, Any](tmp_path / "r")
+    with ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost")) as r:
+        r["k"] = 1
+        assert r.status().is_leader and r.status().peers == ()
+    with pytest.raises(ValueError, match="founded a cluster alone"):
+        ReplicatedDict[Any, Any](tmp_path / "r", address=address.replace("127.0.0.1", "localhost"), peers=["a:1"])
+    with pytest.raises(ValueError, match="address"):
+        ReplicatedDict.restore(tmp_path / "b", tmp_path / "r2", address="nowhere")
+
+
+def test_an_empty_path_is_refused(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An empty path is usually a variable that is not set. It doesn't stand for the current directory."""
+    d.backup(tmp_path / "b")
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    with pytest.raises(ValueError, match="must be the path of a directory"):
+        ReplicatedDict.restore(tmp_path / "b", "")
+    assert left_in(tmp_path / "here") == []
+
+
+def test_an_empty_dict_can_be_restored(tmp_path: Path) -> None:
+    """A backup of an empty dict can be restored."""
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        assert d.backup(tmp_path / "b").keys == 0
+    assert restored(tmp_path / "b", tmp_path / "r") == {}
+
+
+def test_a_place_with_a_node_is_refused(d: Dict, tmp_path: Path) -> None:
+    """`restore` refuses a directory that has a node, open or closed, or parts of one, and changes nothing there."""
+    d.backup(tmp_path / "b")
+    with pytest.raises(StorageError, match="holds a node"):
+        ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
+    d["k"] = 1
+    d.close()
+    with pytest.raises(StorageError, match="holds a node"):
+        ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
+    (tmp_path / "d" / FILE_NAME).rename(tmp_path / "moved away")
+    with pytest.raises(StorageError, match=r"what is left of one \(mark\)"):
+        ReplicatedDict.restore(tmp_path / "b", tmp_path / "d")
+    assert left_in(tmp_path / "d") == ["lock", "mark"]
+
+
+def test_a_damaged_backup_is_refused(d: Dict, tmp_path: Path) -> None:
+    """`restore` refuses a backup that is truncated, empty, missing or not a backup. The error names it, and no
+    directory is created."""
+    path = d.backup(tmp_path / "b").path
+    whole = path.read_bytes()
+    for content in (whole[: len(whole) // 2], b"", b"no backup at all", None):
+        path.unlink()
+        if content is not None:
+            path.write_bytes(content)
+        with pytest.raises(StorageError, match=re.escape(str(path))):
+            ReplicatedDict.restore(path, tmp_path / "r")
+        assert not (tmp_path / "r").exists()
+
+
+def test_a_nodes_own_file_is_no_backup(tmp_path: Path) -> None:
+    """`restore` refuses a node's own database, also one with large values, and says how to recover it."""
+    with ReplicatedDict[str, bytes](tmp_path / "n") as d:
+        for value in (b"small", b"large" * 100_000):
+            d["key"] = value
+            shutil.copytree(tmp_path / "n", tmp_path / "copy")
+            with pytest.raises(StorageError, match=r"the file that a node works with: .* `replidict recover`"):
+                ReplicatedDict.restore(tmp_path / "copy" / FILE_NAME, tmp_path / "r")
+            shutil.rmtree(tmp_path / "copy")
+
+
+def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None:
+    """A snapshot that one node sends to another has no origin, so `restore` refuses it."""
+    d.backup(tmp_path / "b")
+    snapshot.create(host_of(d).node.store.uri, tmp_path / "sent")
+    with pytest.raises(StorageError, match="sent: not a backup"):
+        ReplicatedDict.restore(tmp_path / "sent", tmp_path / "r")
+    assert not (tmp_path / "r").exists()
+
+
+@as_root
+def test_a_restore_is_whole_or_nothing(d: Dict, tmp_path: Path) -> None:
+    """If a restore runs out of disk space, it leaves no node behind, and can be repeated elsewhere."""
+    d["big"] = b"x" * 3_000_000
+    made = d.backup(tmp_path / "b")
+    with small_disk(tmp_path / "small", "1m"):
+        with pytest.raises(StorageError, match="could not be created"):
+            ReplicatedDict.restore(made.path, tmp_path / "small" / "r")
+        with pytest.raises(StorageError, match="could not be created"):
+            ReplicatedDict.restore(made.path, tmp_path / "small")
+        assert set(left_in(tmp_path / "small")) <= {"lock"}
+    assert restored(made.path, tmp_path / "r")["big"] == b"x" * 3_000_000
+
+
+def test_a_restore_that_was_killed_is_no_empty_dict(d: Dict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A directory in which `restore` was killed can't be opened as a new node, but `restore` can be repeated there."""
+    d["k"] = 1
+    made = d.backup(tmp_path / "b")
+
+    with monkeypatch.context() as patched:
+        (tmp_path / "r").mkdir()
+        patched.setattr(directory, "remove", lambda path: None)
+        patched.setattr(directory, "sync", Mock(side_effect=SystemExit))
+        with pytest.raises(SystemExit):
+            ReplicatedDict.restore(made.path, tmp_path / "r")
+    with pytest.raises(StorageError, match="restore it again"):
+        ReplicatedDict(tmp_path / "r")
+    assert restored(made.path, tmp_path / "r") == d.snapshot()
+
+
+# -- automatic snapshots --------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def often(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes check all the time whether a snapshot is due, and the newest one is always old enough."""
+    monkeypatch.setattr(backups, "POLL_INTERVAL", 0.005)
+    monkeypatch.setattr(backups, "EVERY", 0.0)
+
+
+def kept(path: Path) -> list[Path]:
+    """The automatic snapshots of a node, oldest first."""
+    return sorted((path / "snapshots").glob("*.db"))
+
+
+def write_until_kept(d: Dict, path: Path) -> None:
+    """Write until a new snapshot has been taken."""
+    before, numbers = set(kept(path)), itertools.count()
+
+    def taken() -> bool:
+        number = next(numbers)
+        d["n"] = d[number % 10] = number
+        return bool(set(kept(path)) - before)
+
+    wait_until(taken, "a snapshot is taken")
+
+
+@pytest.mark.usefixtures("often")
+@pytest.mark.parametrize("network", [False, True], ids=["alone", "network"])
+def test_snapshots_are_taken_by_themselves(tmp_path: Path, network: bool) -> None:
+    """A node keeps its newest snapshots and deletes the others. Each restores the revision that its name contains."""
+    address = free_addresses(1)[0] if network else None
+    with ReplicatedDict[Any, Any](tmp_path / "d", address=address, options=Options(snapshot_retain=2)) as d:
+        first = None
+        while first is None or first in kept(tmp_path / "d"):
+            write_until_kept(d, tmp_path / "d")
+            first = first or kept(tmp_path / "d")[0]
+        wait_until(lambda: len(kept(tmp_path / "d")) == 2, "the oldest are deleted")
+    for number, path in enumerate(kept(tmp_path / "d")):
+        held = snapshot.check(path)
+        assert held.revision == int(path.name.split("-")[0])
+        assert len(restored(path, tmp_path / f"r{number}")) == held.keys
+    assert left_in(tmp_path / "d" / "snapshots") == [path.name for path in kept(tmp_path / "d")]
+
+
+@pytest.mark.usefixtures("often")
+def test_no_snapshot_of_what_is_kept_already(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No snapshot is taken while nothing has changed, neither of a new node nor after a restart."""
+    looks = []
+    due = backups.Automatic._due
+
+    def counting(self: backups.Automatic) -> bool:
+        looks.append(due(self))
+        return looks[-1]
+
+    monkeypatch.setattr(backups.Automatic, "_due", counting)
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        wait_until(lambda: len(looks) > 5, "it looks")
+        assert not any(looks) and not kept(tmp_path / "d")
+        d["k"] = 1
+        wait_until(lambda: len(kept(tmp_path / "d")) == 1, "one is taken")
+    looks.clear()
+    with ReplicatedDict[Any, Any](tmp_path / "d"):
+        wait_until(lambda: len(looks) > 5, "it looks")
+    assert not any(looks) and len(kept(tmp_path / "d")) == 1
+
+
+def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a change, a snapshot is due once the newest is half an hour old, even if another process took that."""
+    with monkeypatch.context() as patch:
+        patch.setattr(backups, "POLL_INTERVAL", 0.005)
+        with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+            d["k"] = 1
+            wait_until(lambda: len(kept(tmp_path / "d")) == 1, "the first is taken")
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        d["k"] = 2
+        (path,) = kept(tmp_path / "d")
+        assert not host_of(d)._automatic._due()
+        written = path.stat().st_mtime
+        os.utime(path, (written - 1801, written - 1801))
+        assert host_of(d)._automatic._due()
+        os.utime(path, (written + 10_000, written + 10_000))
+        assert host_of(d)._automatic._due(), "a clock that was set back is no reason to take none for hours"
+
+
+@pytest.mark.usefixtures("often")
+def test_none_are_taken_when_none_are_wanted(tmp_path: Path) -> None:
+    """With `snapshot_retain=0`, no thread takes snapshots, and the existing ones are kept."""
+    with ReplicatedDict[Any, Any](tmp_path / "d") as d:
+        write_until_kept(d, tmp_path / "d")
+    before = kept(tmp_path / "d")
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as d:
+        d["more"] = 1
+        assert not [each for each in threading.enumerate() if each.name == "replidict snapshots"]
+    assert kept(tmp_path / "d") == before
+
+
+def test_what_a_killed_process_left_is_cleared_away(tmp_path: Path) -> None:
+    """Opening a node deletes an unfinished snapshot, and no other files beside it."""
+    (tmp_path / "d" / "snapshots").mkdir(parents=True)
+    (tmp_path / "d" / "snapshots" / backups.UNFINISHED).write_bytes(b"half")
+    (tmp_path / "d" / "snapshots" / "mine").write_text("a note")
+    with ReplicatedDict[Any, Any](tmp_path / "d"):
+        assert left_in(tmp_path / "d" / "snapshots") == ["mine"]
+
+
+@pytest.mark.usefixtures("often")
+@as_root
+def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """If the disk has no room for snapshots, the node logs one warning, leaves no files behind, and keeps running."""
+    path = tmp_path / "small" / "d"
+    with small_disk(tmp_path / "small", "40m"):
+        (tmp_path / "small" / "filler").write_bytes(bytes(28 << 20))
+        with ReplicatedDict[str, int](path) as d:
+            tried: set[float] = set()
+
+            def tried_again() -> bool:
+                d["k"] = len(tried)
+                tried.add(host_of(d)._automatic._not_before)
+                return len(tried) > 4
+
+            wait_until(tried_again, "it has tried a few times")
+            assert len([each for each in caplog.records if each.levelno == logging.WARNING]) == 1
+            assert "no backup was made" in caplog.text and str(path / "snapshots") in caplog.text
+            assert left_in(path / "snapshots") == []
+            assert d.status().role == "leader"
+
+
+@pytest.mark.usefixtures("often")
+def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
+    d = ReplicatedDict[Any, Any](tmp_path / "d")
+    host, thread = host_of(d), host_of(d)._automatic
+    cycle: list[Any] = [d]
+    cycle.append(cycle)
+    arrived, go_on = threading.Event(), threading.Event()
+
+    def collect() -> None:
+        arrived.set()
+        assert go_on.wait(30)
+        gc.collect()
+
+    monkeypatch.setattr(snapshot, "COPY_BYTES", 1)
+    monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else collect())
+    gc.disable()
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            d.update((number, number) for number in range(100))
+            assert arrived.wait(30)
+            del d, cycle
+            go_on.set()
+            ended = thread.join(30)
+            wait_until(lambda: host.node.failure is not None, "it is closed")
+            host.close()
+    finally:
+        gc.enable()
+    assert [each.category for each in caught] == [ResourceWarning]
+    assert ended
+    assert left_in(tmp_path / "d" / "snapshots") == []
+    with ReplicatedDict[Any, Any](tmp_path / "d", options=Options(snapshot_retain=0)) as again:
+        assert len(again) == 100

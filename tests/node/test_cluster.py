@@ -1,0 +1,252 @@
+"""Three nodes are one dict, whichever of them is asked, and whichever is missing (promises 1 to 4, 9)."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from replidict import Options, OutcomeUnknown, ReadTimeout, ReplicatedDict
+from replidict.machine.key_map import HAS_GIL
+from replidict.raft import replication
+from replidict.storage.high_water_mark import HighWaterMark
+from tests.support.clusters import (
+    Dict,
+    cluster,
+    credentials,
+    free_addresses,
+    leader_of,
+    node_of,
+    open_member,
+    wait_for_leader,
+    wait_until,
+)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
+    """One cluster for all tests that don't harm it."""
+    with cluster(tmp_path_factory.mktemp("cluster"), timeout=60) as opened:
+        wait_until(lambda: all(len(node.status().connected) == 2 for node in opened), "all are connected")
+        yield opened
+
+
+@pytest.fixture
+def nodes(shared: list[Dict]) -> list[Dict]:
+    shared[0].clear()
+    in_step(shared)
+    return shared
+
+
+def in_step(nodes: list[Dict]) -> None:
+    """Wait until every node's copy includes all acknowledged writes."""
+    for node in nodes:
+        node.barrier(timeout=60)
+
+
+# -- what a write costs -----------------------------------------------------------------------------------------------
+
+
+def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write takes at most 130 Python calls on the leader and 75 on a follower, not counting timers."""
+    monkeypatch.setattr(replication, "COMMIT_DELAY", 60.0)
+    leader = leader_of(nodes)
+    counts = [0] * 4  # for the thread of each node, and for this one
+    seen: list[list[int]] = []
+
+    def profile(position: int) -> None:
+        def count(frame: FrameType, event: str, argument: object) -> None:
+            counts[position] += event == "call"
+
+        sys.setprofile(count)
+
+    def in_nodes(do: Callable[[int], None], options: Options) -> None:
+        for position, node in enumerate(nodes):
+            node_of(node).engine.state.options = options
+            node_of(node).call_and_wait(partial(do, position))
+
+    options = node_of(leader).engine.state.options
+    in_nodes(profile, replace(options, heartbeat=60.0, election_timeout=180.0))
+    try:
+        profile(3)
+        for number in range(200):
+            leader.set("key", number)
+            seen.append(counts.copy())
+    finally:
+        sys.setprofile(None)
+        in_nodes(lambda position: sys.setprofile(None), options)
+    for position, node in enumerate(nodes):
+        made = [each[position] + (each[3] if node is leader else 0) for each in seen]
+        median = sorted(after - before for before, after in pairwise(made))[len(made) // 2]
+        # Authentication tags and TLS need more calls, and so do Windows and Python without the GIL.
+        more = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
+        assert 0 < median <= (130 if node is leader else 75) + more
+
+
+# -- one dict -------------------------------------------------------------------------------------------------------
+
+
+def test_linearizable_reads_see_what_returned_before(nodes: list[Dict]) -> None:
+    """Linearizable reads and barriers on any node see all writes that returned on another (promise 2)."""
+    for number in range(20):
+        writer, reader, other = nodes[number % 3], nodes[(number + 1) % 3], nodes[(number + 2) % 3]
+        revision = writer.set("n", number)
+        assert reader.get("n", linearizable=True) == number
+        found = other.versioned("n", linearizable=True)
+        assert found == (number, revision)
+        reader.barrier()
+        assert reader["n"] == number
+        assert other.get("n", max_staleness=0) == number
+        assert other.get("n", max_staleness=60.0) == number
+
+
+def test_status(nodes: list[Dict]) -> None:
+    """`status()` agrees on all nodes: one leader, everybody connected, and equal indices after the last write."""
+    leader = leader_of(nodes)
+    nodes[0]["a"] = 1
+    in_step(nodes)
+    wait_until(lambda: len({node.status().commit_index for node in nodes}) == 1, "all know what is committed")
+    addresses = {node.status().address for node in nodes}
+    for node in nodes:
+        status = node.status()
+        assert status.role == ("leader" if node is leader else "follower")
+        assert status.is_leader is (node is leader)
+        assert status.leader == leader.status().address
+        assert status.term == leader.status().term >= 1
+        assert status.applied_index == status.commit_index == leader.status().commit_index
+        assert (status.revision, status.keys) == (node.revision, 1)
+        assert set(status.peers) == set(status.connected) == addresses - {status.address}
+        assert status.log_entries > 0 and status.log_bytes > 0
+        assert status.cluster_id == leader.status().cluster_id
+        with pytest.raises(AttributeError):
+            status.term = 5  # type: ignore[misc]
+    assert len({node.status().node_id for node in nodes}) == 3
+    assert all(node.wait_ready(30) for node in nodes)
+
+
+def test_members(nodes: list[Dict]) -> None:
+    """Every node lists the members and the leader, and how far each member has got."""
+    leader = leader_of(nodes).status().address
+    for node in nodes:
+        members = node.members()
+        assert [member.address for member in members] == sorted(str(node.status().address) for node in nodes)
+        assert all(member.voter for member in members)
+        assert [member.address for member in members if member.is_leader] == [leader]
+        assert all(member.match_index and member.last_contact is not None for member in members)
+
+
+# -- with faults ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
+
+
+def open_all(root: Path, addresses: list[str], stack: ExitStack) -> list[Dict]:
+    return [stack.enter_context(open_member(root, addresses, number, timeout=60)) for number in range(len(addresses))]
+
+
+def test_restart_of_all(tmp_path: Path, stack: ExitStack) -> None:
+    """A restart of all nodes keeps the values, their order, the revisions and the node ids (promise 1)."""
+    addresses = free_addresses(3)
+    nodes = open_all(tmp_path, addresses, stack)
+    for number in range(30):
+        nodes[number % 3][number] = [number]
+    nodes[1].pop(7)
+    nodes[2][3] = "again"
+    in_step(nodes)
+    before = [(key, nodes[0].versioned(key)) for key in nodes[0]]
+    revision = nodes[0].revision
+    ids = [node.status().node_id for node in nodes]
+    term = nodes[0].status().term
+    for _ in range(2):
+        for node in nodes:
+            node.close()
+        nodes = open_all(tmp_path, addresses, stack)
+        in_step(nodes)
+        for node in nodes:
+            assert [(key, node.versioned(key)) for key in node] == before
+            assert node.revision == revision
+            assert node.status().term > term
+        assert [node.status().node_id for node in nodes] == ids
+    assert nodes[0].set("after", 1) == revision + 1
+
+
+NOT_ON_WINDOWS = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+
+
+@pytest.mark.parametrize("share", [False, pytest.param(True, marks=NOT_ON_WINDOWS)])
+def test_a_copy_that_may_be_stale_after_a_restart_is_not_read(tmp_path: Path, stack: ExitStack, share: bool) -> None:
+    """A node that restarts alone can't tell whether the last write in its log was committed, and so whether it was ever
+    read. Plain reads time out until there is a leader, and then include the write."""
+    from tests.support.http import assert_problem, client_of  # `tools.release` runs other tests of this file without it
+
+    addresses = free_addresses(3)
+    nodes = open_all(tmp_path, addresses, stack)
+    leader = leader_of(nodes)
+    number = [node is leader for node in nodes].index(True)
+    leader["a"] = "old"
+    wait_for_leader([leader])  # a long election timeout: it keeps leading without the others
+    for node in nodes:
+        if node is not leader:
+            node.close()
+    with pytest.raises(OutcomeUnknown):
+        leader.set("a", "new", timeout=0.2)
+    leader.close()
+    how: dict[str, Any] = {"share": True, "timeout": 60} if share else {"timeout": 0.2}
+    back = stack.enter_context(open_member(tmp_path, addresses, number, **how))
+    if share:  # opening starts a node process, which may take longer than the reads should wait
+        back = stack.enter_context(ReplicatedDict[Any, Any].attach(tmp_path / f"n{number}", timeout=1.0))
+    reads: list[Callable[[], object]] = [
+        lambda: back["a"], lambda: back.get("a"), lambda: back.get("a", timeout=0.1), lambda: "a" in back,
+        lambda: back.versioned("a"), lambda: len(back), lambda: list(back), lambda: list(back.items()), back.snapshot,
+        back.scan, back.locks, lambda: back.ttl("a"), lambda: back.revision, lambda: back.watch(snapshot=True),
+        lambda: back.transact(lambda t: t["a"]), lambda: asyncio.run(back.aio.get("a")),
+    ]  # fmt: skip
+    with ThreadPoolExecutor(len(reads)) as threads:  # each read waits until it times out
+        for read in [threads.submit(each) for each in reads]:
+            with pytest.raises(ReadTimeout, match="no leader told it"):
+                read.result()
+    with client_of(back) as client:
+        assert_problem(client.get("/kv/a?timeout=0.1"), "read-timeout", 503)
+    assert back.status().role != "stopped"
+    if not share:  # with `share=True`, a node process runs the node, which waits for a leader, too
+        back.backup(tmp_path / "left")
+        ReplicatedDict.restore(tmp_path / "left", tmp_path / "restored")
+        with ReplicatedDict[Any, Any](tmp_path / "restored") as restored:
+            assert restored == {"a": "old"}, "what it surely has"
+    stack.enter_context(open_member(tmp_path, addresses, (number + 1) % 3))
+    assert back.wait_ready(30)
+    assert (back["a"], asyncio.run(back.aio.get("a")), back.transact(lambda t: t["a"])) == ("new", "new", "new")
+
+
+def test_a_killed_member_can_read_its_commits_alone(tmp_path: Path) -> None:
+    """Shortly after a write, a node has recorded that it is committed, so it can read it alone after a crash."""
+    with cluster(tmp_path) as nodes:
+        nodes[0]["a"] = "new"
+        in_step(nodes)
+        addresses = [str(each.status().address) for each in nodes]
+        log = node_of(nodes[0]).engine.log
+
+        def noted() -> int:
+            with closing(HighWaterMark(tmp_path / "n0" / "mark")) as mark:
+                return mark.applied
+
+        wait_until(lambda: noted() == log.last_index, "it is noted")
+        shutil.copytree(tmp_path / "n0", tmp_path / "killed" / "n0")  # the files as a crash would leave them now
+    with open_member(tmp_path / "killed", addresses, 0, timeout=0) as back:
+        assert back == {"a": "new"}
+        assert back.status().leader is None

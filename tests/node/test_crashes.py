@@ -1,0 +1,57 @@
+"""Processes are killed under load and while they create their database. No acknowledged write is lost."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from replidict import ReplicatedDict
+from tests.chaos import writes
+from tests.support.processes import Process
+
+pytestmark = pytest.mark.slow
+
+
+def test_kills_under_load(tmp_path: Path) -> None:
+    """One node, the leader, two nodes and all nodes are killed while every node takes writes. Each acknowledged write
+    is on every node exactly once, the nodes are equal, and the histories are linearizable (promises 1 to 3)."""
+    plan = ["kill one", "kill the leader", "kill all", "kill two"]
+    found = writes.run(tmp_path, seconds=0, seed=1, plan=plan)
+    assert found["violations"] == []
+    assert found["added and kept"] > 500
+    assert found["history"]["operations"] > 100
+    assert {kind: found["faults"][kind]["count"] for kind in plan} == dict.fromkeys(plan, 1)
+
+
+# -- killed while the database is created ---------------------------------------------------------------------------
+
+STEPS = [
+    ["CREATE TABLE"],
+    ["PRAGMA user_version ="],
+    ["INSERT OR REPLACE INTO fact", "after"],
+    ["FSYNC .*new$"],
+    ["FSYNC .*new$", "after"],
+    ["RENAME .*new$"],
+    ["RENAME .*new$", "after"],
+    ["PRAGMA journal_mode = WAL"],
+    ["PRAGMA journal_mode = WAL", "after"],
+    ["BEGIN IMMEDIATE", "COMMIT"],
+]
+
+
+@pytest.mark.parametrize("steps", STEPS, ids="-".join)
+def test_a_kill_while_the_database_is_created(tmp_path: Path, steps: list[str]) -> None:
+    """A node that is killed while its database is created can be opened again, and keeps what is written then."""
+    node = Process(tmp_path / "n")
+    try:
+        node.start(cut=steps, wait=False)
+        node.call("set", "early", 1)
+        node.wait_dead()
+    finally:
+        node.kill()
+    with ReplicatedDict[str, int](tmp_path / "n") as opened:
+        assert opened in ({}, {"early": 1})
+        opened["k"] = 1
+    with ReplicatedDict[str, int](tmp_path / "n") as opened:
+        assert opened["k"] == 1

@@ -1,0 +1,172 @@
+"""The cluster's feature level, as users notice it. In these tests, `pop` needs the latest level."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+import replidict
+from replidict import NotCommitted, Options, ReplicatedDict
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.node.proposals import Write
+from replidict.protocol.peer_messages import encode
+from replidict.security import Mode, security_for
+from replidict.transport.framing import frame
+from replidict.transport.handshake import Hello
+from replidict.version import LEVEL, OLDEST, THIS, Release
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import leader, until
+from tests.support.clusters import Dict, free_addresses, open_member
+from tests.support.wire import MODES, Certificates
+from tests.transport.test_wire import HIGH, LOW, End, refused
+
+
+@pytest.fixture(autouse=True)
+def pop_needs_the_present_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes `pop` need the latest level in this module."""
+    monkeypatch.setitem(cmd.LEVEL_OF, cmd.Take, LEVEL)
+
+
+@pytest.fixture
+def alone(tmp_path: Path) -> Iterator[Dict]:
+    """One of two running nodes in a cluster of three. The third founder was never started."""
+    addresses = free_addresses(3)
+    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
+        first.wait_ready(30)
+        yield first
+
+
+def test_a_node_by_itself_has_the_highest_level_at_once(tmp_path: Path) -> None:
+    """A node without other members has the highest level immediately, both the first time and after a restart."""
+    for _ in range(2):
+        with ReplicatedDict[str, int](tmp_path) as d:
+            d["k"] = 1
+            assert d.pop("k") == 1
+            assert d.status().feature_level == LEVEL
+            assert [member.release for member in d.members()] == [replidict.__version__]
+
+
+def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
+    """A write above the level is refused, with the address of the missing member. Other writes still work."""
+    here = {alone.status().address, *alone.status().connected}
+    (missing,) = (member.address for member in alone.members() if member.address not in here)
+    with pytest.raises(NotCommitted, match=rf"feature level 3.*has level 2.*{missing} can't be reached.*never will be"):
+        alone.pop("k", None)
+    assert alone.status().feature_level == 2
+    alone["k"] = 1
+    assert alone["k"] == 1
+    assert [member.release for member in alone.members() if member.address == missing] == [None]
+
+
+def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Thousands of such writes that wait together are all refused, and the node keeps running."""
+    monkeypatch.setitem(cmd.LEVEL_OF, cmd.Put, LEVEL)
+    queued = alone._host.node.call(lambda: [alone.submit(str(number), number) for number in range(3000)])
+    for future in queued.result(30):
+        with pytest.raises(NotCommitted, match="feature level 3"):
+            future.result(30)
+    assert not alone.delete("0")
+
+
+def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
+    """A write that times out before the level rises isn't applied, and the error says which level it needs."""
+    with pytest.raises(NotCommitted, match="this write needs feature level 3"):
+        alone.pop("k", None, timeout=0.05)
+
+
+# -- on the wire ----------------------------------------------------------------------------------------------------
+
+
+class HelloOfTheFirst(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The `Hello` of release 0.1.0."""
+
+    magic: str
+    version: int
+    mode: str
+    cluster_id: str
+    node_id: str
+    address: str
+    nonce: bytes
+
+
+def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
+    """Release 0.1.0 and this one can decode each other's `Hello`, so the older node gets a useful error."""
+    said = ("replidict", 1, "plain", "c", "n", LOW, bytes(32))
+    old = msgspec.msgpack.decode(encode(HelloOfTheFirst(*said)), type=Hello)
+    assert old.release == Release(1, "0.1.0")
+    assert msgspec.msgpack.decode(encode(Hello(*said, *THIS)), type=HelloOfTheFirst) == HelloOfTheFirst(*said)  # type: ignore[arg-type]
+    called = End(HIGH, security_for(HIGH, None, None, False), called=None)
+    called.receive(frame(encode(HelloOfTheFirst(*said))))
+    tag, code, text = msgspec.msgpack.decode(called.take()[4:])
+    assert (tag, code) == (3, "version")
+    assert text == f"{LOW} runs replidict 0.1.0, and {HIGH} {THIS.version}, which talks to 0.2.0 and later: upgrade it"
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("who", ["caller", "called"])
+def test_a_release_that_is_too_old_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
+    """Either side can refuse the other's release. The other side gets the reason, and the connection never opens."""
+    security = certificates.security(mode)
+    heard: list[Any] = []
+
+    def never(address: str, release: Release) -> str:
+        heard.append((address, release))
+        return "too old"
+
+    def ever(address: str, release: Release) -> None:
+        return None
+
+    caller = End(HIGH, security, called=LOW, meet=never if who == "caller" else ever)
+    called = End(LOW, security, called=None, meet=never if who == "called" else ever)
+    assert refused(caller, called, "version") == "too old"
+    assert heard == [(LOW if who == "caller" else HIGH, THIS)]
+
+
+# -- waiting for the level ------------------------------------------------------------------------------------------
+
+
+def test_a_write_waits_for_a_founder_that_is_about_to_come() -> None:
+    """While a cluster is being started, a write above the level waits a moment for founders that are still missing, and
+    is applied when they come."""
+    with new_cluster(1, 3, Options()) as simulated:
+        first, second, third = simulated.machines.values()
+        first.start()
+        second.start()
+        until(simulated, lambda: leader(simulated) is not None, "a leader")
+        assert first.node is not None
+        written = Write(cmd.Take(encode_key("k")), 1, lambda: None)
+        first.node.proposals.submit(written)
+        simulated.loop.run_until(simulated.loop.now + 0.7)
+        assert (written.error, written.sent) == (None, False)
+        third.start()
+        until(
+            simulated, lambda: written.sent and first.node is not None and not first.node.proposals._in_flight, "done"
+        )
+        assert written.error is None and first.node.machine.level == LEVEL
+
+
+def test_an_older_node_that_is_just_being_let_in_is_sent_nothing() -> None:
+    """When a database is upgraded to a new level, connections to older releases are closed, even half-open ones."""
+    with new_cluster(1, 3, Options()) as simulated:
+        first, second, third = simulated.machines.values()
+        third.release = OLDEST
+        simulated.start()
+        until(simulated, lambda: leader(simulated) is not None, "a leader")
+        assert first.node is not None
+        engine = first.node.engine
+        link = engine.peers[third.address]
+        until(simulated, lambda: link.connected, "the older one has been let in")
+        link.connected = False  # as if it were still connecting
+        with engine.store.errors("write"), engine.store._transaction():
+            engine.store.format.upgrade_to(LEVEL)
+        first.wake()
+        simulated.loop.run_until(simulated.loop.now + 0.01)
+        link.connected = engine.needs_full_step = True
+        first.wake()
+        until(simulated, lambda: not link.connected, "it is gone")
+        assert engine.peers[second.address].connected

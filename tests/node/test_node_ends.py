@@ -1,0 +1,123 @@
+"""Any exception in a node's thread stops the node: waiting calls fail, its status says so, and it can be closed."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+
+from replidict import ClosedError, NotCommitted, ReplicatedDict, StorageError
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.node.calls import write
+from replidict.node.proposals import Proposals
+from replidict.threads import Call
+from tests.api.test_dict import in_threads
+from tests.support.clusters import wait_until
+
+
+class Codec:
+    """A codec that raises `error()` when a node's thread decodes a value."""
+
+    def __init__(self, error: Callable[[], BaseException] | None = None) -> None:
+        self._error = error
+
+    def encode(self, value: Any, /) -> bytes:
+        return json.dumps(value).encode()
+
+    def decode(self, data: bytes, /) -> Any:
+        if self._error is not None and threading.current_thread().name.startswith("replidict "):
+            raise self._error()
+        return json.loads(data)
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
+def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
+    """The write is not acknowledged, the node stops and says so, and `close` returns. If the error does not occur when
+    the node is opened again, it has the write (promises 5 and 8). The command is one that release 0.1.0 writes: to
+    apply it, every node runs the program's codec."""
+    d = ReplicatedDict[str, Any](tmp_path, codec=Codec(error))
+    d["k"] = 1
+    assert d.submit("other", 1).result(10) == 2
+    with pytest.raises(StorageError, match=error.__name__):
+        write(d._host.node, cmd.CompareAndSet(encode_key("k"), b"1.0", b"2"), 1, 10)
+    wait_until(lambda: d.status().role == "stopped", "it says so")
+    for call in (lambda: d["k"], lambda: len(d), lambda: d.set("k", 3), lambda: d.get("k", linearizable=True)):
+        with pytest.raises(StorageError, match="has stopped"):
+            call()
+    d.close()
+    with ReplicatedDict[str, Any](tmp_path, codec=Codec()) as there:
+        assert there["k"] == 2
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_what_is_raised_in_a_call_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
+    """If a function that was called in the node's thread raises `SystemExit` or `KeyboardInterrupt`, the node stops,
+    and the caller gets `StorageError`. An ordinary exception only reaches the caller."""
+    d = ReplicatedDict[str, int](tmp_path)
+
+    def fail() -> None:
+        raise error("bad")
+
+    with pytest.raises(ZeroDivisionError):
+        d._host.node.call(lambda: 1 // 0).result(10)
+    with pytest.raises(StorageError, match=f"has stopped: {error.__name__}: bad"):
+        d._host.node.call(fail).result(10)
+    wait_until(lambda: d.status().role == "stopped", "it says so")
+    d.close()
+
+
+def test_no_call_is_left_unanswered(tmp_path: Path) -> None:
+    """If many threads make calls while the node closes, each call is answered, or refused at once with
+    `ClosedError`."""
+    d = ReplicatedDict[str, int](tmp_path / "d")
+    node = d._host.node
+    asked: list[Call[int]] = []
+
+    def ask() -> None:
+        with pytest.raises(ClosedError):
+            while True:
+                asked.append(node.call(lambda: 1))
+
+    def close() -> None:
+        with d:
+            wait_until(lambda: len(asked) > 1000, "many calls are under way")
+
+    in_threads(close, *[ask] * 4)
+    for future in asked:
+        error = future.exception(30)
+        assert error is None or isinstance(error, ClosedError)
+
+
+def test_a_write_for_which_there_is_no_memory(tmp_path: Path) -> None:
+    """If memory runs out while a write is encoded, the write is refused, and the node goes on."""
+    no_memory = Mock(side_effect=MemoryError)
+    with ReplicatedDict[str, int](tmp_path) as d:
+        d["a"] = 1
+        with patch.object(Proposals, "_encode", no_memory), pytest.raises(NotCommitted, match="no memory"):
+            d["a"] = 2
+        assert d["a"] == 1
+        d["a"] = 3
+        assert d["a"] == 3
+
+
+def test_own_threads_have_a_stack_of_their_own(tmp_path: Path) -> None:
+    """The package's threads have their own stack size: deeply nested keys work even if the program has chosen the
+    smallest one, and the program's choice stays in force."""
+    key: Any = 1
+    for _ in range(60):
+        key = (key,)
+    before = threading.stack_size(64 * 1024)
+    try:
+        with ReplicatedDict[Any, int](tmp_path) as d:
+            d[key] = 1
+            assert d.submit(key, 2).result(10) == 2
+            assert d[key] == 2
+            assert threading.stack_size() == 64 * 1024
+    finally:
+        threading.stack_size(before)

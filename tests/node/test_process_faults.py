@@ -1,0 +1,73 @@
+"""Real processes whose disk is full."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from replidict import DiskFull, ReplicatedDict
+from tests.support.clusters import free_addresses
+from tests.support.processes import Process, equal_copies, start_all
+from tests.support.storage import small_disk
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
+@pytest.mark.parametrize("count", [1, 3], ids=["one node", "three nodes"])
+def test_a_full_disk_still_allows_reads_and_deletes(tmp_path: Path, count: int) -> None:
+    """Values are refused while there is still enough room to open the nodes, read and delete. Deleting makes room for
+    new values, again and again, and nothing that was acknowledged is lost (promises 1 and 8)."""
+    addresses = free_addresses(count)
+    with ExitStack() as ends:
+        nodes = []
+        for address in addresses:
+            disk = tmp_path / address.rpartition(":")[2]
+            ends.enter_context(small_disk(disk, "32m"))
+            nodes.append(Process(disk / "n", address, [each for each in addresses if each != address]))
+            ends.callback(nodes[-1].kill)
+        start_all(nodes)
+        stored: dict[str, str] = {}
+        number = 0
+        for _ in range(2):
+            before = number
+            while (answer := nodes[number % count].call("set", f"k{number}", f"{number:09} " * 100_000)).ok:
+                stored[f"k{number}"] = f"{number:09} " * 100_000
+                number += 1
+            assert (answer.error, number > before) == ("DiskFull", True), answer.message
+            for node in nodes:
+                node.kill()
+            start_all(nodes)
+            assert equal_copies(nodes) == stored
+            for key in list(stored)[::2]:
+                assert nodes[0].do("pop", key) == stored.pop(key)
+        assert equal_copies(nodes) == stored
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount a small disk")
+@pytest.mark.parametrize("how", ["clear", "delete_many", "update"])
+def test_a_short_command_may_change_every_page_of_a_full_disk(
+    tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """SQLite needs room for each page that a transaction changes, even to delete. The node still goes on."""
+    with small_disk(tmp_path / "disk", "32m"):
+        with ReplicatedDict[str, bytes](tmp_path / "disk" / "n") as d:
+            with suppress(DiskFull):
+                while True:
+                    d.update({f"k/{len(d) + number}": bytes(600) for number in range(1000)})
+            stored = d.snapshot()
+            scattered = list(stored)[::5]
+            if how == "update":
+                d.update(dict.fromkeys(scattered, b""))
+                stored.update(dict.fromkeys(scattered, b""))
+            elif how == "clear":
+                d.sub("k/").clear()
+                stored.clear()
+            else:
+                assert d.delete_many(scattered) == len([stored.pop(key) for key in scattered])
+        with ReplicatedDict[str, bytes](tmp_path / "disk" / "n") as d:
+            assert d.snapshot() == stored
+            assert "could not write" not in caplog.text

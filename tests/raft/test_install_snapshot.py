@@ -1,0 +1,397 @@
+"""How a follower handles the pieces of a snapshot, including repeated, early, stale and damaged ones."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from errno import ENOSPC
+from itertools import count, islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict.errors import ReplidictError
+from replidict.machine.codec import DEFAULT_CODEC
+from replidict.machine.commands import NO_OP
+from replidict.node.raft_node import RaftNode
+from replidict.options import Options
+from replidict.protocol.peer_messages import (
+    AppendEntries,
+    AppendReply,
+    Entry,
+    SnapshotPiece,
+    SnapshotReply,
+)
+from replidict.raft import install_snapshot, replication
+from replidict.storage import directory, log, snapshot, state_table
+from replidict.storage.database import connect
+from replidict.storage.directory import Directory, founded_by
+from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.store import Store
+from replidict.threads import Workers
+from replidict.transport.tcp_transport import NoTransport
+from tests.simulator import limits
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader
+from tests.simulator.scenarios import put as write
+from tests.support.clusters import no_descriptor_left, wait_until
+from tests.support.storage import put, rig
+
+ADDRESSES = ["a:1", "b:1", "c:1"]
+PIECE = 5000
+
+
+class Follower:
+    """The node a:1, which runs only when the test steps it. Its leader is b:1. `sent` contains the messages that it has
+    sent."""
+
+    def __init__(self, path: Path, background: Workers) -> None:
+        self.sent: list[Any] = []
+        outer = self
+
+        class Transport(NoTransport):
+            def post(self, address: str, message: Any) -> bool:
+                outer.sent.append(message)
+                assert not outer.engine.store.pending, f"{message} tells of what is not on disk"
+                return True
+
+        self._directory = Directory(path)
+        self._directory.create_database("a:1", lambda: founded_by(ADDRESSES))
+        uri = self._directory.file.absolute().as_uri()
+        store = Store(connect(self._directory.file, "fsync"), uri, log_retain=10, mark=HighWaterMark(path / "mark"))
+        self.node = RaftNode(
+            store,
+            codec=DEFAULT_CODEC,
+            options=Options(election_timeout=1000.0),
+            transport=Transport,
+            clock=time.monotonic,
+            rng=random.Random(1),
+            background=background,
+            snapshot_directory=path,
+            wake=lambda: None,
+        )
+        self.engine = self.node.engine
+        for peer in self.engine.peers.values():
+            self.engine._SyncObj__onNodeConnected(peer.node)
+
+    def hear(self, message: Any) -> list[Any]:
+        """Handle a message from the leader, and return the answers."""
+        self.sent.clear()
+        self.engine.hear("b:1", message)
+        self.node.step()
+        return list(self.sent)
+
+    def settle(self) -> Any:
+        """Step until the node has sent an answer, and return it."""
+
+        def answered() -> bool:
+            self.node.step()
+            return bool(self.sent)
+
+        wait_until(answered, "the snapshot is checked and answered")
+        return self.sent[-1]
+
+    def get(self, pieces: list[SnapshotPiece]) -> Any:
+        """Handle the pieces of a snapshot, and return the answer that is sent after the check."""
+        for piece in pieces:
+            self.hear(piece)
+        return self.settle()
+
+    @property
+    def content(self) -> dict[Any, Any]:
+        return {key: DEFAULT_CODEC.decode(item.value) for key, item in self.node.machine.items.items()}
+
+    def close(self) -> None:
+        self.engine.snapshots.close()
+        self.engine.store.close()
+        self.engine.transport.destroy()
+        self._directory.close()
+
+
+@contextmanager
+def follower(path: Path) -> Iterator[Follower]:
+    background = Workers("replidict snapshot", 1)
+    one = Follower(path, background)
+    try:
+        yield one
+    finally:
+        one.close()
+        background.close()
+        background.join()
+
+
+class Source:
+    """Two snapshots of a leader, and their pieces."""
+
+    def __init__(self, root: Path) -> None:
+        self.made: list[snapshot.Snapshot] = []
+        self.contents: list[dict[Any, Any]] = []
+        for number in range(2):
+            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as one:
+                one.perform(*[put(f"k{each}", f"{number} {'x' * 200}") for each in range(100 + number)])
+                content = one.content()
+            with rig(root / "leader", founders=ADDRESSES[1:] + ADDRESSES[:1]) as one:
+                self.made.append(snapshot.create(one.store.uri, root / f"snapshot{number}"))
+                self.contents.append(content)
+
+    def pieces(self, number: int = 0, term: int = 1, *, data: bytes = b"", ahead: bool = False) -> list[SnapshotPiece]:
+        """Return the pieces of a snapshot. `data` replaces its content, and `ahead` makes its index too high by one."""
+        made = self.made[number]
+        data, index = data or made.path.read_bytes(), made.index + ahead
+        name = f"snapshot {number}"
+        return [
+            SnapshotPiece(term, index, made.term, name, made.size, made.sha256, start, data[start : start + PIECE])
+            for start in range(0, made.size, PIECE)
+        ]
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Source:
+    return Source(tmp_path_factory.mktemp("source"))
+
+
+def no_room(folder: Path, size: int) -> None:
+    raise OSError(ENOSPC, "no room")
+
+
+def replies(answers: list[Any]) -> list[SnapshotReply]:
+    return [each for each in answers if isinstance(each, SnapshotReply)]
+
+
+def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> None:
+    """Each answer contains the offset of the next piece. The last one is sent when the snapshot is installed and on
+    disk."""
+    with follower(tmp_path / "f") as one:
+        *first, last = source.pieces()
+        for piece in first:
+            (answer,) = replies(one.hear(piece))
+            assert (answer.offset, answer.installed) == (piece.offset + len(piece.data), False)
+            assert one.content == {}
+        one.hear(last)
+        answer = one.settle()
+        assert answer.installed and answer.last_index == source.made[0].index
+        assert one.content == source.contents[0]
+        assert one.engine.state.commit_index == one.engine.state.last_applied == source.made[0].index
+        assert not (tmp_path / "f" / "incoming.snapshot").exists()
+    with follower(tmp_path / "f") as again:
+        assert again.content == source.contents[0]
+
+
+def test_pieces_repeated_and_out_of_order(source: Source, tmp_path: Path) -> None:
+    """A repeated or early piece changes nothing: the follower asks for the same offset again."""
+    with follower(tmp_path / "f") as one:
+        pieces = source.pieces()
+        for number, piece in enumerate(pieces[:-2]):
+            one.hear(piece)
+            for wrong in (pieces[0], piece, pieces[number + 2]):
+                (answer,) = replies(one.hear(wrong))
+                assert answer.offset == piece.offset + len(piece.data)
+        one.hear(pieces[-2])
+        one.hear(pieces[-1])
+        one.hear(pieces[-1])
+        assert one.settle().installed
+        assert one.content == source.contents[0]
+
+
+def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> None:
+    """After a restart in the middle, the follower asks for the snapshot from the beginning. Then another one replaces
+    it."""
+    with follower(tmp_path / "f") as one:
+        for piece in source.pieces()[:2]:
+            one.hear(piece)
+    with follower(tmp_path / "f") as one:
+        (answer,) = replies(one.hear(source.pieces()[2]))
+        assert (answer.offset, answer.installed) == (0, False)
+        one.hear(source.pieces()[0])
+        assert one.get(source.pieces(1)).installed
+        assert one.content == source.contents[1]
+
+
+def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path) -> None:
+    """A snapshot that is not newer than the state is acknowledged, but not installed: the state never goes back
+    (E6)."""
+    with follower(tmp_path / "f") as one:
+        assert one.get(source.pieces(1)).installed
+        index = one.engine.state.last_applied
+        for number in (1, 0):
+            for piece in source.pieces(number):
+                (answer,) = replies(one.hear(piece))
+                assert answer.installed
+            assert (one.content, one.engine.state.last_applied) == (source.contents[1], index)
+        assert one.engine.snapshots.installed == 1
+
+
+@pytest.mark.parametrize("kind", ["flipped", "short", "foreign", "wrong index"])
+def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind: str) -> None:
+    """A damaged snapshot is neither installed nor acknowledged. An intact one that follows is installed (E5)."""
+    rng = random.Random(3)
+    with follower(tmp_path / "f") as one:
+        one.hear(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
+        for _ in range(10 if kind == "flipped" else 1):
+            data = bytearray(source.made[0].path.read_bytes())
+            if kind == "flipped":
+                data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+            elif kind == "short":
+                data[-PIECE:] = bytes(PIECE)
+            elif kind == "foreign":
+                data[:] = rng.randbytes(len(data))
+            answer = one.get(source.pieces(data=bytes(data), ahead=kind == "wrong index"))
+            assert (answer.installed, answer.offset) == (False, 0)
+            assert one.content == {} and one.engine.log.last_index == 1
+        assert one.get(source.pieces()).installed
+        assert one.content == source.contents[0]
+
+
+@pytest.mark.parametrize("when", ["written", "checked", "installed"])
+def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str) -> None:
+    """A follower that has no file descriptor left to write, check or install a snapshot goes on, and asks for it again
+    later."""
+    monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
+
+    def check(path: Path) -> snapshot.Snapshot:
+        with no_descriptor_left() if when == "checked" else nullcontext():
+            return real_check(path)
+
+    with follower(tmp_path / "f") as one:
+        pieces = source.pieces()
+        if when == "written":
+            with no_descriptor_left():
+                assert replies(one.hear(pieces[0])) == replies(one.hear(pieces[1])) == [], "the leader need not hurry"
+        else:
+            real_check = snapshot.check
+            with monkeypatch.context() as patched:
+                patched.setattr(snapshot, "check", check)
+                for piece in pieces[:-1]:
+                    one.hear(piece)
+                one.engine.hear("b:1", pieces[-1])
+            incoming = one.engine.snapshots._incoming
+            assert incoming is not None and incoming.checking is not None
+            assert (incoming.checking.exception() is None) == (when == "installed")
+            one.sent.clear()
+            with no_descriptor_left():
+                one.node.step()
+        answer = one.settle()
+        assert (answer.installed, answer.offset) == (False, 0)
+        assert one.get(source.pieces()).installed
+        assert one.content == source.contents[0]
+
+
+def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Snapshots leave the free space on the disk that a node needs to go on. Until there is more, a leader creates no
+    snapshot, and a follower accepts none."""
+    monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
+    free = directory.RESERVE - 1
+    with rig(tmp_path / "leader") as leader, follower(tmp_path / "f") as one:
+        with monkeypatch.context() as patched:
+            patched.setattr(directory, "reserve_of", lambda folder: (free, directory.RESERVE))
+            with pytest.raises(ReplidictError, match="the node needs 8 MiB to go on"):
+                snapshot.create(leader.store.uri, tmp_path / "snapshot")
+            assert not (tmp_path / "snapshot").exists()
+            free += 2 * source.made[0].size
+            assert replies(one.hear(source.pieces()[0])) == []
+        assert not one.settle().installed
+        assert one.get(source.pieces()).installed
+
+
+def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) -> None:
+    """A piece with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
+    with follower(tmp_path / "f") as one:
+        one.hear(AppendEntries(5, 0, 0, 0, []))
+        for piece in source.pieces(term=4):
+            (answer,) = replies(one.hear(piece))
+            assert (answer.term, answer.installed) == (5, False)
+        assert one.content == {}
+
+
+def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> None:
+    """Entries after the snapshot are accepted. A log that contains the snapshot's last entry is kept (figure 13, rules
+    6 and 7)."""
+    made = source.made[0]
+    with follower(tmp_path / "f") as one:
+        one.get(source.pieces())
+        following = [Entry(made.index + number, 1, NO_OP) for number in (1, 2, 3)]
+        answers = one.hear(AppendEntries(1, made.index, made.term, made.index, following))
+        (reply,) = [each for each in answers if isinstance(each, AppendReply)]
+        assert (reply.success, reply.match_index) == (True, made.index + 3)
+        for piece in source.pieces():
+            one.hear(piece)
+        assert one.engine.log.last_index == made.index + 3, "the entries after it may be committed by now"
+    with follower(tmp_path / "f") as again:
+        assert again.engine.log.last_index == made.index + 3
+
+
+@pytest.mark.parametrize("silent", [0.0, 3.0])
+def test_a_follower_catches_up_under_load(silent: float) -> None:
+    """A follower gets a snapshot, and then the entries that were written meanwhile, even if these are many more than
+    the leader normally retains, and even if the leader doesn't hear from the follower for a while."""
+    slow = [(replication, "MESSAGE_BYTES", 4_000), (install_snapshot, "WINDOW_PIECES", 1)]
+    small = [(state_table, "GATHER_ENTRIES", 8), (install_snapshot, "PIECE_BYTES", 500)]
+    patience = [(install_snapshot, "GIVE_UP_AFTER", 2)]
+    with limits.in_force([*slow, *small, *patience]), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        follower = next(machine for machine in cluster.machines.values() if machine is not leader)
+        numbers = count()
+
+        def write_for(seconds: float, until: Callable[[], bool] = lambda: False) -> None:
+            end = cluster.loop.now + seconds
+            while cluster.loop.now < end and not until():
+                number = next(numbers)
+                write(leader, number, "x" * 300, key=f"key {number % 200}")
+                cluster.loop.run_until(cluster.loop.now + 0.005)
+
+        follower.crash()
+        write_for(2)
+        cluster.network.delay = (0.01, 0.011)
+        follower.start()
+        assert leader.node is not None
+        assert follower.node is not None
+        ahead, behind = leader.node.engine, follower.node.engine
+        write_for(10, lambda: (incoming := behind.snapshots._incoming) is not None and incoming.checking is not None)
+        to_leader = [(follower.address, leader.address)]
+        cluster.network.block(to_leader)
+        write_for(silent)
+        cluster.network.unblock(to_leader)
+        write_for(6)
+        assert behind.snapshots.installed == 1
+        assert ahead.state.last_applied - behind.state.last_applied < 20
+        assert len(ahead.log) < 50
+
+
+@pytest.mark.parametrize("limited_by", ["size of the snapshot", "leader's disk"])
+def test_a_follower_without_room_does_not_fill_the_leaders_disk(
+    monkeypatch: pytest.MonkeyPatch, limited_by: str
+) -> None:
+    """While a follower's disk has no room for a snapshot, the leader's log grows to a few times the snapshot's size, or
+    until its own disk is full, but no further. The follower gets a snapshot when there is room."""
+    small = [(log, "LOG_RETAIN_BYTES", 10_000), (state_table, "GATHER_ENTRIES", 8)]
+    with limits.in_force(small), new_cluster(1, 3, Options(log_retain=20)) as cluster:
+        cluster.start()
+        leader = a_leader(cluster)
+        follower = next(machine for machine in cluster.machines.values() if machine is not leader)
+        follower.crash()
+        numbers = count()
+
+        def write_many() -> None:
+            for number in islice(numbers, 600):
+                write(leader, number, "x" * 1000, key=f"key {number % 10}")
+                cluster.loop.run_until(cluster.loop.now + 0.005)
+
+        write_many()
+        assert leader.node is not None
+        store = leader.node.engine.state.store
+        with monkeypatch.context() as patched:
+            patched.setattr(install_snapshot, "spare_reserve", no_room)
+            if limited_by == "leader's disk":
+                patched.setattr(install_snapshot, "CATCH_UP", 10**6)
+                patched.setattr(store, "has_room", lambda size=0: store.log.bytes + size < 300_000)
+            follower.start()
+            write_many()
+            assert follower.node is not None
+            assert leader.node.engine.snapshots.under_way
+            assert leader.node.engine.log.bytes < 400_000
+        cluster.loop.run_until(cluster.loop.now + 3 * install_snapshot.RETRY_PAUSE)
+        assert follower.node.engine.state.last_applied == leader.node.engine.state.last_applied

@@ -1,0 +1,119 @@
+"""How a node detects that the leader's process has ended, and what it does then, as tables."""
+
+from __future__ import annotations
+
+import pytest
+
+from replidict.protocol.peer_messages import RequestVote, VoteReply
+from replidict.raft.state import Role
+from tests.support.raft_parts import OPTIONS, TIMEOUT, Parts, a_node
+
+Seen = tuple[str, ...]
+"""Events on the connections to other nodes: "closed b", "refused b", "connected b" or "led by b". In "closed b?", b may
+hold a lease."""
+
+
+def see(a: Parts, *seen: str) -> None:
+    for each in seen:
+        what, name = each.rsplit(" ", 1)
+        peer = a.peer(name.rstrip("?"))
+        if what == "led by":
+            a.elections.follow(peer, a.state.term + 1)
+        elif what == "connected":
+            peer.connected = True
+        elif what == "closed":
+            peer.connected = False
+            a.leader_death.on_closed(peer, name.endswith("?"))
+        else:
+            a.leader_death.on_refused(peer)
+
+
+@pytest.mark.parametrize(
+    ("seen", "dead"),
+    [
+        (("closed b", "refused b"), True),
+        # One event is not enough: a running process can close a single connection, and a peer may refuse connections
+        # for a long time.
+        (("closed b",), False),
+        (("refused b",), False),
+        (("refused b", "closed b"), False),
+        # The events concern another member than the leader.
+        (("closed c", "refused c"), False),
+        (("closed b", "refused c"), False),
+        # The leader may hold a lease, for which its voters have promised not to vote for a while.
+        (("closed b?", "refused b"), False),
+        # The leader has connected again.
+        (("closed b", "connected b", "refused b"), False),
+        # Meanwhile there is another leader, or the same one in a later term.
+        (("closed b", "led by c", "refused b"), False),
+        (("closed b", "led by c", "led by b", "refused b"), False),
+        (("closed b", "led by b", "refused b"), False),
+    ],
+)
+def test_evidence(seen: Seen, dead: bool) -> None:
+    """The leader's process has ended if it closed its connection and a later one was refused, unless it may hold a
+    lease. Only then does a follower act before the election timeout."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", *seen)
+        term = a.state.term
+        assert a.elections.leader_is_alive() != dead
+        assert (a.elections.next_deadline() < a.now + OPTIONS.heartbeat / 2) == dead
+        assert a.state.leader == (None if dead else "c:1" if "led by c" in seen and "led by b" not in seen else "b:1")
+        assert (a.state.term, a.state.role) == (term, Role.FOLLOWER)
+
+
+@pytest.mark.parametrize(("seen", "probed"), [("closed b", ["b"]), ("closed b?", []), ("closed c", [])])
+def test_who_is_probed(seen: str, probed: list[str]) -> None:
+    """When a node closes its connection, it is probed only if it is the leader and can't hold a lease."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", seen)
+        assert a.network.probed == probed
+
+
+@pytest.mark.parametrize("pre", [True, False])
+@pytest.mark.parametrize(("seen", "granted"), [((), False), (("closed b",), False), (("closed b", "refused b"), True)])
+def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: bool) -> None:
+    """If a candidate asks before the election timeout, only a voter that has seen the leader's crash itself grants the
+    vote or pre-vote."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", *seen)
+        asked = 7
+        request = RequestVote(asked - pre, 2, 1, pre)
+        (reply,) = a.hear(a.elections.on_request_vote, "c", request)
+        assert isinstance(reply, VoteReply) and (reply.granted, reply.asked) == (granted, asked)
+        assert a.state.term == (7 if granted and not pre else 6)
+
+
+def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
+    """A node that has granted a pre-vote waits before it becomes a candidate. Otherwise two nodes that saw the same
+    crash could split the votes."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", "closed b", "refused b")
+        a.hear(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
+        a.now += OPTIONS.heartbeat
+        a.elections.tick()
+        assert a.said("c") == [VoteReply(6, True, True, 7)]
+        a.now += OPTIONS.heartbeat
+        a.elections.tick()
+        assert a.said("c")[1:] == [RequestVote(6, 2, 1, True)]
+
+
+@pytest.mark.parametrize(("dead_for", "waits"), [(0.0, OPTIONS.heartbeat), (1.0, TIMEOUT)])
+def test_a_split_vote_is_soon_repeated(dead_for: float, waits: float) -> None:
+    """A node that has seen the leader's crash, but was not elected, tries again after one or two heartbeat intervals.
+    After an election timeout without success it waits as long as usual, because votes may take that long here."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", "closed b", "refused b")
+        a.now += dead_for * TIMEOUT
+        a.elections._become_candidate(transfer=False)
+        assert waits <= a.elections.next_deadline() - a.now < 2 * waits
+
+
+def test_who_is_heard_again_leads_as_before() -> None:
+    """If a leader that seemed to have crashed is heard from, it is followed as before. A firewall can cause such an
+    error."""
+    with a_node("11", term=5) as a:
+        see(a, "led by b", "closed b", "refused b")
+        a.elections.follow(a.peer("b"), 6)
+        assert (a.state.leader, a.elections.leader_is_alive()) == ("b:1", True)
+        assert a.elections.next_deadline() >= a.now + TIMEOUT

@@ -1,0 +1,365 @@
+"""When a leader may answer a read, and how a follower asks it, as tables (thesis 6.4; 3.10 for leadership
+transfers)."""
+
+from __future__ import annotations
+
+import pytest
+
+from replidict.options import CLOCK_DRIFT
+from replidict.protocol.peer_messages import (
+    AppendEntries,
+    AppendReply,
+    ConfirmLeader,
+    LeaderConfirmed,
+    ReadIndexReply,
+    ReadIndexRequest,
+    TimeoutNow,
+)
+from replidict.raft.read_index import ASK_ALL_AFTER
+from tests.support.raft_parts import TIMEOUT, Parts, a_node
+
+Answers = list[int | None]
+
+
+def leading(a: Parts, committed: bool = True) -> None:
+    """Make the node a leader with the first entry of its term on its disk. The entry is committed, unless `committed`
+    is false."""
+    a.lead()
+    a.outbox.commit_and_send()
+    if committed:
+        a.acknowledge(b=a.state.log.last_index, c=a.state.log.last_index)
+        a.replication.advance_commit_index()
+        a.state.last_applied = a.state.commit_index
+
+
+def read(a: Parts) -> Answers:
+    """Ask for a read index, and return the list to which the answer is added."""
+    answers: Answers = []
+    a.read_index.ask(answers.append)
+    a.read_index.tick()
+    return answers
+
+
+def test_a_round_for_each_read() -> None:
+    """The leader answers with its commit index once a majority has confirmed a round that began after the read arrived.
+    One round serves all reads that arrived before it (6.4, steps 2 and 3)."""
+    with a_node("11") as a:
+        leading(a)
+        first: Answers = []
+        a.read_index.ask(first.append)
+        second = read(a)
+        assert a.said("b") == a.said("c") == [ConfirmLeader(2, 1)]
+        third = read(a)
+        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        assert (first, second, third) == ([3], [3], [])
+        a.hear(a.read_index.on_leader_confirmed, "c", LeaderConfirmed(2, 2))
+        assert third == [3]
+
+
+def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
+    """A new leader doesn't know yet what is committed, so it can't answer (6.4, step 1)."""
+    with a_node("11") as a:
+        leading(a, committed=False)
+        assert read(a) == [None]
+
+
+@pytest.mark.parametrize(
+    ("said", "answers"),
+    [
+        (LeaderConfirmed(2, 1), [3]),
+        (LeaderConfirmed(2, 2), []),  # a round that was never begun
+        (LeaderConfirmed(1, 1), []),  # from an earlier term
+        (LeaderConfirmed(9, 1), [None]),  # there is, or was, another leader
+    ],
+)
+def test_leader_confirmed(said: LeaderConfirmed, answers: Answers) -> None:
+    """Only an answer in the leader's own term confirms the round. If the term is higher, waiting reads fail."""
+    with a_node("11") as a:
+        leading(a)
+        waiting = read(a)
+        a.hear(a.read_index.on_leader_confirmed, "b", said)
+        a.read_index.tick()
+        assert waiting == answers
+
+
+def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
+    """Messages can be lost with a connection, so the round is sent again every heartbeat interval to nodes that have
+    not answered."""
+    with a_node("11", voters="abcde") as a:
+        leading(a)
+        read(a)
+        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.network.sent.clear()
+        a.read_index.tick()
+        assert a.network.sent == []
+        a.now += a.state.options.heartbeat
+        a.read_index.tick()
+        assert sorted(a.network.sent) == [(name, ConfirmLeader(2, 1)) for name in "cde"]
+
+
+def test_the_quickest_are_asked_first() -> None:
+    """A round goes to the nodes that confirmed the last one. The others are asked if these are late, and once per
+    heartbeat interval. So the leader does not wait for a slow node, and notices a quicker one."""
+    with a_node("11") as a:
+        leading(a)
+
+        def asked() -> str:
+            names = "".join(sorted(name for name, _ in a.network.sent))
+            a.network.sent.clear()
+            return names
+
+        def confirm(name: str) -> None:
+            a.hear(a.read_index.on_leader_confirmed, name, LeaderConfirmed(2, a.read_index._rounds.number))
+
+        a.read_index.end_lease()
+        asked()
+        read(a)
+        assert asked() == "bc"
+        confirm("c")
+        assert a.read_index.due == float("inf")
+        waiting = read(a)
+        assert asked() == "c"
+        a.now += ASK_ALL_AFTER
+        late = read(a)
+        assert asked() == "bc"
+        confirm("b")
+        assert waiting == late == [3]
+        read(a)
+        assert asked() == "b"
+        confirm("b")
+        a.now += a.state.options.heartbeat
+        read(a)
+        assert asked() == "bc"
+
+
+def test_nobody_is_asked_when_nobody_waits() -> None:
+    """When a leader steps down, its waiting reads fail, and no further round is due."""
+    with a_node("11") as a:
+        leading(a)
+        waiting = read(a)
+        assert a.read_index.due < float("inf")
+        a.elections.see_term(3)
+        a.read_index.tick()
+        assert waiting == [None]
+        assert a.read_index.due == float("inf")
+
+
+@pytest.mark.parametrize(
+    ("term", "answered", "leader"),
+    [(4, LeaderConfirmed(5, 7), None), (5, LeaderConfirmed(5, 7), "b:1"), (6, LeaderConfirmed(6, 7), "b:1")],
+)
+def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None) -> None:
+    """A follower answers with its term, which is on its disk by then. If the leader's term is higher, the node follows
+    it."""
+    with a_node("11", term=5) as a:
+        assert a.hear(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7)) == [answered]
+        assert (a.state.leader, a.state.store.term) == (leader, answered.term)
+
+
+@pytest.mark.parametrize(
+    ("after", "shortest", "transfer", "answers"),
+    [
+        (0.89, 1.0, False, [3]),
+        (0.91, 1.0, False, []),  # a lease is shorter than an election timeout, because clock rates differ
+        (0.44, 0.5, False, [3]),
+        (0.46, 0.5, False, []),  # a voter with a shorter `election_timeout` shortens the lease
+        (0.0, 0.0, False, []),  # a voter of release 0.2.0 doesn't report its timeout
+        (0.89, None, False, [3]),  # a voter that was never connected has promised nothing
+        (0.0, 1.0, True, []),  # a node that was told to start an election does not wait until the lease ends
+    ],
+)
+def test_lease(after: float, shortest: float | None, transfer: bool, answers: Answers) -> None:
+    """For a while after a majority has answered, the leader answers reads without a round (6.4.1)."""
+    with a_node("11") as a:
+        leading(a)
+        a.peer("c").election_timeout = (shortest or 0.0) * TIMEOUT
+        a.peer("c").connections = int(shortest is not None)
+        read(a)
+        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        if transfer:
+            assert a.transfer.begin("b:1")
+            a.transfer.tick()
+            assert a.said("b")[-1:] == [TimeoutNow(2)]
+        a.now += after * TIMEOUT
+        assert read(a) == answers
+
+
+@pytest.mark.parametrize(("log", "acknowledged", "told"), [("11", 3, True), ("11", 2, False)])
+def test_transfer(log: str, acknowledged: int, told: bool) -> None:
+    """The new leader is told to start an election once it has the whole log. Commands that arrive meanwhile wait, and
+    are appended if nobody has taken over within an election timeout (3.10)."""
+    with a_node(log) as a:
+        leading(a, committed=False)
+        a.acknowledge(c=acknowledged)
+        assert a.transfer.begin() and a.transfer.target
+        a.transfer.tick()
+        assert (TimeoutNow(2) in a.said("c")) == told
+        a.transfer.hold(b"a command")
+        a.now += 0.99 * TIMEOUT
+        a.transfer.tick()
+        assert (a.transfer.target, a.state.log.last_index) == (a.peer("c").address, 3)
+        a.now += 0.01 * TIMEOUT
+        a.transfer.tick()
+        assert a.transfer.target is None
+        assert [entry.command for entry in a.state.log.entries_from(4, 1 << 20)] == [b"a command"]
+
+
+def test_transfer_to_nobody() -> None:
+    """A node that is not connected, or not a voter, can't take over. A follower can't transfer leadership."""
+    with a_node("11") as a:
+        assert not a.transfer.begin("b:1"), "it does not lead"
+        leading(a)
+        a.peer("b").connected = False
+        assert not a.transfer.begin("b:1")
+        assert not a.transfer.begin("x:1")
+        assert a.transfer.begin("c:1")
+
+
+# -- followers --------------------------------------------------------------------------------------------------------
+
+
+def test_a_follower_asks_the_leader() -> None:
+    """A follower's read is answered once, with the reply to its own request from the leader that it asked."""
+    with a_node("11", term=5) as a:
+        assert read(a) == [None], "there is no leader"
+        a.elections.follow(a.peer("b"), 5)
+        answers = read(a)
+        (question,) = a.said("b")
+        assert isinstance(question, ReadIndexRequest)
+        a.hear(a.outbox.on_reply, "c", ReadIndexReply(5, question.request_id, 1))
+        a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
+        assert answers == []
+        for _ in range(2):
+            a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id, 2))
+        assert answers == [2]
+
+
+def test_a_follower_is_asked() -> None:
+    """A node that is not the leader says so at once."""
+    with a_node("11", term=5) as a:
+        said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
+        assert said == [ReadIndexReply(5, 7, None)]
+
+
+@pytest.mark.parametrize(("voters", "term", "answered"), [("abc", 2, True), ("abc", 1, False), ("abcde", 2, False)])
+def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None:
+    """A follower that asks in the leader's term thereby confirms it: of three voters, these two are a majority (rule
+    3)."""
+    with a_node("11", voters=voters) as a:
+        leading(a)
+        said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
+        assert said == ([ReadIndexReply(2, 7, 3)] if answered else [])
+
+
+def test_the_answer_goes_back_by_its_connection() -> None:
+    """The leader answers a follower only on the connection of the request. If the send queue is full, it answers
+    later."""
+    with a_node("11", voters="abcde") as a:
+        leading(a)
+        for number, name in enumerate("bbc", 1):
+            a.hear(a.read_index.on_read_index_request, name, ReadIndexRequest(2, number))
+        a.peer("c").connections += 1
+        a.read_index.tick()
+        a.hear(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1))
+        a.network.sent.clear()
+        a.network.full = True
+        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.outbox.retry_answers()
+        assert a.network.sent == []
+        a.network.full = False
+        a.outbox.retry_answers()
+        assert a.network.sent == [("b", ReadIndexReply(2, 1, 3)), ("b", ReadIndexReply(2, 2, 3))]
+
+
+@pytest.mark.parametrize("what", ["nothing", "the connection", "a new connection", "the leader", "the member"])
+def test_calls_that_are_lost(what: str) -> None:
+    """A request to the leader fails if its connection closes, if there is another leader, or if the leader is removed.
+    A later reply is ignored."""
+    with a_node(term=5) as a:
+        answers: list[object] = []
+        assert not a.outbox.ask_leader(ReadIndexRequest, answers.append), "nobody leads"
+        leader = a.peer("b")
+        a.elections.follow(leader, 5)
+        assert a.outbox.ask_leader(ReadIndexRequest, answers.append)
+        (question,) = a.said("b")
+        assert isinstance(question, ReadIndexRequest)
+        match what:
+            case "the connection":
+                leader.connected = False
+            case "a new connection":
+                leader.connections += 1
+            case "the leader":
+                a.elections.follow(a.peer("c"), 6)
+            case "the member":
+                del a.state.peers["b:1"]
+        a.outbox.take_lost()
+        assert answers == ([] if what == "nothing" else [None])
+        reply = ReadIndexReply(5, question.request_id, 1)
+        for _ in range(2):
+            a.outbox.on_reply(leader, reply)
+            a.outbox.take_lost()
+            assert answers == ([reply] if what == "nothing" else [None])
+
+
+def test_a_full_queue_is_no_question() -> None:
+    """If the send queue is full, the request is not sent, and nobody waits for a reply."""
+    with a_node(term=5) as a:
+        answers: list[object] = []
+        a.elections.follow(a.peer("b"), 5)
+        a.network.full = True
+        assert not a.outbox.ask_leader(ReadIndexRequest, answers.append)
+        a.peer("b").connected = False
+        a.outbox.take_lost()
+        assert answers == []
+
+
+@pytest.mark.parametrize(
+    ("echo", "age", "commit", "as_of"),
+    [
+        (1.0, 0.1, 2, 1.0 - 0.1 * (1 + CLOCK_DRIFT)),
+        (1.0, float("inf"), 2, float("-inf")),  # the leader does not know yet what is committed
+        (0.0, 0.1, 2, float("-inf")),  # the leader has no time stamp from this process yet
+        (9.0, 0.1, 2, float("-inf")),  # this machine's clock has started again
+        (1.0, 0.1, 3, float("-inf")),  # something that was committed then is not applied here yet
+    ],
+)
+def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
+    """A follower knows until when its copy is complete, by its own clock: the leader returns the follower's time stamp,
+    and says how long before it was confirmed as the leader."""
+    with a_node("11", committed=2) as a:
+        a.now, a.state.last_applied = 2.0, 2
+        a.hear(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
+        a.read_index.tick()
+        assert a.read_index.fresh_as_of == as_of
+
+
+def test_a_former_leader_knows_how_fresh_it_is() -> None:
+    """When a leader steps down, its copy is still complete up to the last round that a majority has confirmed."""
+    with a_node("11") as a:
+        leading(a)
+        a.now = 5.0
+        read(a)
+        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.read_index.tick()
+        fresh = a.read_index.fresh_as_of
+        a.now = 6.0
+        a.elections.see_term(9)
+        a.read_index.tick()
+        assert a.read_index.fresh_as_of == fresh > 0
+
+
+def test_acknowledgements_become_one() -> None:
+    """Acknowledgements that wait for the same sync are sent as one, with the highest index. If the term has risen
+    meanwhile, the message is a refusal."""
+    with a_node() as a:
+        b = a.peer("b")
+        for reply in (AppendReply(1, True, 3), AppendReply(1, True, 2)):
+            a.outbox.send_after_commit(b, reply)
+        assert a.network.sent == []
+        a.outbox.commit_and_send()
+        assert a.said("b") == [AppendReply(1, True, 3)]
+        a.network.sent.clear()
+        a.outbox.send_after_commit(b, AppendReply(1, True, 4))
+        a.elections.see_term(2)
+        a.outbox.commit_and_send()
+        assert a.said("b") == [AppendReply(2, False, 0)]

@@ -1,0 +1,262 @@
+"""The rules for votes and leaders, as tables (Raft 5.2, 5.4.1, figures 2 and 7; thesis 4.2.3, 6.4.1, 9.6)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict.errors import ReplidictError
+from replidict.protocol.client_messages import SupersedeRequest
+from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
+from replidict.raft.elections import Superseded
+from replidict.raft.state import Role
+from tests.support.raft_parts import FIGURE_7, TIMEOUT, Parts, a_node, address
+
+
+@pytest.mark.parametrize(
+    ("log", "term", "voted_for", "asked", "last", "granted"),
+    [
+        # Figure 2, RequestVote, rule 1: no vote for a past term.
+        ("11", 5, None, 4, "11", False),
+        ("11", 5, None, 5, "11", True),
+        ("11", 5, None, 6, "11", True),
+        # Rule 2: one vote per term. The same candidate gets it again if it asks again.
+        ("11", 5, "c", 5, "11", False),
+        ("11", 5, "b", 5, "11", True),
+        ("11", 5, "a", 5, "11", False),
+        ("11", 5, "c", 6, "11", True),
+        # 5.4.1: the log with the later last term is more up to date; if these are equal, the longer log.
+        ("", 0, None, 1, "", True),
+        ("112", 2, None, 3, "11", False),
+        ("112", 2, None, 3, "111111", False),
+        ("112", 2, None, 3, "112", True),
+        ("112", 2, None, 3, "1122", True),
+        ("112", 2, None, 3, "13", True),
+        # Figure 7: the leader asks the followers (a) to (f).
+        ("111445566", 7, None, 8, FIGURE_7, True),
+        ("1114", 7, None, 8, FIGURE_7, True),
+        ("11144556666", 7, None, 8, FIGURE_7, False),
+        ("111445566677", 7, None, 8, FIGURE_7, False),
+        ("1114444", 7, None, 8, FIGURE_7, True),
+        ("11122233333", 7, None, 8, FIGURE_7, True),
+    ],
+)
+def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, last: str, granted: bool) -> None:
+    """A voter with `log`, `term` and `voted_for` answers a candidate whose term is `asked` and whose log is `last`. The
+    voter's term and vote are on disk before it answers."""
+    with a_node(log, term=term, voted_for=voted_for) as a:
+        request = RequestVote(asked, len(last), int(last[-1:] or 0))
+        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(max(term, asked), granted, False, asked)]
+        kept = "b:1" if granted else None if asked > term or voted_for is None else address(voted_for)
+        assert (a.state.store.term, a.state.store.voted_for) == (max(term, asked), kept)
+        assert not a.state.store.pending
+
+
+@pytest.mark.parametrize(
+    ("asked", "last", "granted"),
+    [(4, "112", False), (5, "112", True), (5, "11", False), (5, "1122", True), (9, "112", True)],
+)
+def test_pre_vote(asked: int, last: str, granted: bool) -> None:
+    """A node answers a pre-vote as it would answer a vote in the next term, and changes neither its term nor its vote
+    (9.6)."""
+    with a_node("112", term=5, voted_for="c") as a:
+        request = RequestVote(asked, len(last), int(last[-1:]), pre=True)
+        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(5, granted, True, asked + 1)]
+        assert (a.state.term, a.state.voted_for) == (5, "c:1")
+
+
+@pytest.mark.parametrize(
+    ("heard_before", "transfer", "granted"),
+    [(0.0, False, False), (0.9, False, False), (1.0, False, True), (0.0, True, True)],
+)
+def test_a_leader_is_not_deposed(heard_before: float, transfer: bool, granted: bool) -> None:
+    """A node that has heard from a leader within an election timeout refuses to vote and keeps its term, unless the
+    leader asked for the election (4.2.3)."""
+    with a_node("11", term=5) as a:
+        a.elections.follow(a.peer("c"), 5)
+        a.now += heard_before * TIMEOUT
+        request = RequestVote(6, 2, 1, transfer=transfer)
+        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(6 if granted else 5, granted, False, 6)]
+        assert a.state.leader == (None if granted else "c:1")
+
+
+@pytest.mark.parametrize(("since_start", "granted"), [(0.9, False), (1.0, True)])
+def test_silence_after_a_start(since_start: float, granted: bool) -> None:
+    """A node refuses to vote for one election timeout after its start, because a leader's lease may rely on what the
+    node acknowledged before (6.4.1)."""
+    with a_node() as a:
+        a.now = since_start * TIMEOUT
+        assert a.hear(a.elections.on_request_vote, "b", RequestVote(1, 0, 0)) == [
+            VoteReply(1 if granted else 0, granted, False, 1)
+        ]
+
+
+@pytest.mark.parametrize(
+    ("replies", "role"),
+    [
+        ([], Role.CANDIDATE),
+        ([("b", 6, True)], Role.CANDIDATE),
+        ([("b", 6, True), ("b", 6, True)], Role.CANDIDATE),  # a voter counts once
+        ([("b", 6, True), ("c", 6, False)], Role.CANDIDATE),
+        ([("b", 6, True), ("c", 5, True)], Role.CANDIDATE),  # from the previous election
+        ([("b", 6, True), ("c", 6, True)], Role.LEADER),
+    ],
+)
+def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> None:
+    """In a cluster of five, three votes in one term elect a leader (5.2), which begins with an entry of its own term
+    (8)."""
+    with a_node("11", term=5, voters="abcde") as a:
+        a.elections._become_candidate(transfer=False)
+        assert (a.state.store.term, a.state.store.voted_for, a.state.store.pending) == (6, "a:1", False)
+        for name, asked, granted in replies:
+            a.hear(a.elections.on_vote_reply, name, VoteReply(asked, granted, False, asked))
+        assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
+
+
+def test_a_higher_term_ends_a_candidature() -> None:
+    """A candidate that receives a reply with a higher term becomes a follower in that term (figure 2, rules for all
+    servers)."""
+    with a_node("11", term=5) as a:
+        a.elections._become_candidate(transfer=False)
+        a.hear(a.elections.on_vote_reply, "b", VoteReply(9, False, False, 6))
+        assert (a.state.role, a.state.term, a.state.voted_for, a.state.leader) == (Role.FOLLOWER, 9, None, None)
+
+
+@pytest.mark.parametrize(
+    ("heard", "leads"), [({"b": 0.9, "c": 0.9}, True), ({"b": 0.9, "c": 1.0}, True), ({"b": 1.0, "c": 1.0}, False)]
+)
+def test_a_leader_without_a_majority_steps_down(heard: dict[str, float], leads: bool) -> None:
+    """A leader that has not heard from a majority for an election timeout steps down (6.2)."""
+    with a_node() as a:
+        a.lead()
+        a.now += 10 * TIMEOUT
+        for name, before in heard.items():
+            a.peer(name).heard_at = a.now - before * TIMEOUT
+        a.elections.tick()
+        assert a.state.is_leader == leads
+
+
+@pytest.mark.parametrize(
+    ("sender", "term", "stands"), [("b", 5, True), ("c", 5, False), ("b", 4, False), ("b", 6, False)]
+)
+def test_timeout_now(sender: str, term: int, stands: bool) -> None:
+    """Only the leader of the current term can have a node start an election at once (3.10). The node's requests then
+    say that the leader asked for the election."""
+    with a_node("11", term=5) as a:
+        a.elections.follow(a.peer("b"), 5)
+        a.hear(a.elections.on_timeout_now, sender, TimeoutNow(term))
+        assert a.state.role is (Role.CANDIDATE if stands else Role.FOLLOWER)
+        assert a.said("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
+
+
+@pytest.mark.parametrize(("has_led", "abstains"), [(False, True), (True, False)])
+def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: bool) -> None:
+    """A node that is told that its cluster was recovered elsewhere abstains from elections for a while, unless it has
+    had a leader since its start."""
+    with a_node() as a:
+        if has_led:
+            a.elections.follow(a.peer("c"), 1)
+            a.now += 3 * TIMEOUT
+        a.elections.abstain(until=a.now + 5)
+        assert a.elections.abstains == abstains
+        (reply,) = a.hear(a.elections.on_request_vote, "b", RequestVote(2, 0, 0))
+        assert isinstance(reply, VoteReply) and reply.granted == (not abstains)
+        a.now += 2 * TIMEOUT
+        a.network.sent.clear()
+        a.elections.tick()
+        assert bool(a.network.sent) == (not abstains)
+        a.now += 5
+        assert not a.elections.abstains
+
+
+# -- a cluster that was recovered elsewhere ---------------------------------------------------------------------------
+
+
+def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
+    """Let one election timeout pass for each character of `timeline`. At "l", node `a` hears from a leader. At every
+    character but ".", `b` notifies it that its cluster was recovered elsewhere. Returns the error that the last notice
+    raised, if any."""
+    a.state.directory = directory
+    superseded = Superseded(a.state, a.elections)
+    own = a.state.store.identity.cluster_id
+    known: dict[str, Any] = {"cluster_id": own, "node_id": "id of b", "address": "b:1", "index": 0} | other
+    word = SupersedeRequest(id=1, timeout=1, successor="new", founder="b:2", at="noon", **known)
+    refusal = ""
+    for what in timeline:
+        a.now += TIMEOUT
+        if what == "l":
+            a.elections.follow(a.peer("c"), max(a.state.term, 1))
+        if what != ".":
+            refusal = ""
+            try:
+                superseded.hear(word)
+            except ReplidictError as error:
+                refusal = str(error)
+    return refusal
+
+
+@pytest.mark.parametrize(
+    ("timeline", "refusal"),
+    [
+        ("t" * 10, ""),
+        ("t" * 11, "was left behind: it has stopped"),
+        ("t" * 9 + "." * 8 + "t", "was left behind: it has stopped"),
+        ("t" * 9 + "." * 9 + "t" * 10, ""),  # a notice that is not repeated is forgotten
+        ("t" + "l" * 30, "the old cluster lives"),  # a node that restarts in a running cluster
+        ("l" + "t" * 11, "was left behind: it has stopped"),
+        ("t" * 9 + "l" + "t" * 10, ""),  # hearing from a leader restarts the wait
+    ],
+)
+def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str, refusal: str) -> None:
+    """A node that keeps being told that its cluster was recovered elsewhere stops after ten election timeouts without a
+    leader. A node that has a leader goes on, and answers that it has one."""
+    with a_node() as a:
+        said = answer(a, tmp_path, timeline)
+        assert refusal in said and bool(refusal) == bool(said)
+
+
+def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:
+    """A leader that was paused for long answers that it leads. After it has stepped down, it may still stand for
+    election."""
+    with a_node() as a:
+        a.lead()
+        a.now += 20 * TIMEOUT
+        assert "the old cluster lives" in answer(a, tmp_path, "t")
+        a.elections.tick()
+        assert a.state.role is Role.FOLLOWER
+        assert answer(a, tmp_path, "tt") == "" and not a.elections.abstains
+
+
+@pytest.mark.parametrize("pre", [True, False])
+def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> None:
+    """A candidate that is told that its cluster was recovered elsewhere ignores votes that are still in flight."""
+    with a_node("11", term=5) as a:
+        if pre:
+            a.elections._request_votes(pre=True)
+        else:
+            a.elections._become_candidate(transfer=False)
+        term = a.state.term
+        answer(a, tmp_path, "t")
+        a.hear(a.elections.on_vote_reply, "b", VoteReply(term, True, pre, 6))
+        assert (a.state.role, a.state.term) == (Role.FOLLOWER, term)
+
+
+@pytest.mark.parametrize(
+    ("other", "believed"),
+    [
+        ({}, True),
+        ({"node_id": "id of another"}, False),
+        ({"address": "x:1"}, False),
+        ({"address": "x:1", "index": 1}, True),
+        ({"cluster_id": "another", "index": 1}, False),
+    ],
+)
+def test_who_is_believed(tmp_path: Path, other: dict[str, Any], believed: bool) -> None:
+    """A node believes the founder if it knows it as a member with the same id, or if the founder knew a later
+    configuration than this node."""
+    with a_node() as a:
+        a.state.store.pin("b:1", "id of b")
+        assert ("knows no such member" in answer(a, tmp_path, "t", **other)) != believed
+        assert a.elections.abstains == believed

@@ -1,0 +1,229 @@
+"""Servers whose processes share a dict, set up as in docs/processes.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from replidict import ReplicatedDict, ReplidictError
+from tests.api.test_lifecycle import run
+from tests.chaos import servers
+from tests.chaos.workers import HostOfWorkers
+from tests.support.clusters import free_addresses, wait_until
+from tests.support.serving import COMMAND, Serve, all_closed
+from tests.support.share import running
+
+pytestmark = pytest.mark.slow
+
+READY = "takes signals"
+"""What uWSGI's processes print once they handle signals. A worker that is told to stop earlier goes on until uWSGI
+kills it."""
+HOOKS = ["--hook-master-start", f"print:{READY}", "--hook-accepting", f"print:{READY}"]
+needs_uwsgi = pytest.mark.skipif(
+    not Path(servers.UWSGI[0]).exists(), reason="pyuwsgi is not installed: it has wheels for Linux and macOS"
+)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "gunicorn sync --max-requests",
+        "gunicorn gthread --preload --max-requests",
+        "gunicorn with gevent as it is",
+        "gunicorn gevent --preload --max-requests",
+        "gunicorn uvicorn --max-requests",
+        "uvicorn --limit-max-requests",
+        pytest.param("uWSGI --max-requests", marks=needs_uwsgi),
+        "Celery",
+    ],
+)
+def test_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """Workers are killed and recycled under load. No write is lost or applied twice, each worker reads its own writes,
+    and no request fails with an error of the dict. The server stops when it is told to, and leaves nothing behind."""
+    plain = [*servers.GUNICORN, "--worker-class", "gevent", *servers.RECYCLED, servers.WSGI]
+    monkeypatch.setitem(servers.SERVERS, "gunicorn with gevent as it is", plain)  # the others are patched beforehand
+    found = servers.run(tmp_path, seconds=1.0, seed=1, only=name)
+    assert found["violations"] == []
+    (server,) = found["servers"].values()
+    assert server["added and kept"]
+
+
+@contextmanager
+def uwsgi(root: Path, *options: str, **how: Any) -> Iterator[HostOfWorkers]:
+    """Run uWSGI with three workers that handle signals. At the end, check that it stops when told to, and leaves
+    nothing behind."""
+    (address,) = free_addresses(1)
+    host = HostOfWorkers(root, 0, address, **how)
+    try:
+        host.start([address if word == "ADDRESS" else word for word in (*servers.UWSGI, *HOOKS, *options)])
+        await_signals(host, 3)
+        yield host
+        assert host.end() == []
+    finally:
+        host.close()
+
+
+def await_signals(host: HostOfWorkers, workers: int) -> None:
+    """Wait until uWSGI's first process, and this many workers since its start, handle signals, and the first process
+    has recorded the workers. It would not stop a worker that it has not recorded."""
+    wait_until(lambda: host.log.read_text().count(f"\n{READY}") == 1 + workers, "they take signals", 60)
+    wait_until(lambda: host.log.read_text().count("awned uWSGI worker") == workers, "they are known", 60)
+
+
+@needs_uwsgi
+@pytest.mark.parametrize("options", [[], ["--lazy-apps"]])
+def test_uwsgi_worker_ends_whichever_thread_gets_the_signal(tmp_path: Path, options: list[str]) -> None:
+    """A signal stops a worker even if the system delivers it to a thread of the dict."""
+    with uwsgi(tmp_path, *options) as host:
+        pid = host.ask("/count", key="n")["pid"]
+        thread = max(map(int, os.listdir(f"/proc/{pid}/task")))
+        assert thread != pid
+        host.await_idle()
+        os.kill(thread, signal.SIGTERM)  # only one: uWSGI may hang if a second one arrives while it exits
+        wait_until(lambda: f"(pid: {pid}) died" in host.log.read_text(), "it has ended", 30)
+        await_signals(host, 4)
+
+
+@needs_uwsgi
+def test_uwsgi_without_share(tmp_path: Path) -> None:
+    """If uWSGI's master has opened a dict without `share`, the workers can't use it. The error says so, and they stop
+    when told to."""
+    with uwsgi(tmp_path, share=False) as host:
+        said = host.ask("/count", key="n")
+        assert said["error"] == "ClosedError" and "belongs to the parent process" in said["text"]
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_uwsgi_without_threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: bool) -> None:
+    """If uWSGI runs without threads, as old releases do by default, the error says which option to give, and the
+    directory is not left locked."""
+    with monkeypatch.context() as patch, pytest.raises(ReplidictError, match="--enable-threads"):
+        patch.setitem(sys.modules, "uwsgi", SimpleNamespace(has_threads=0))
+        ReplicatedDict[Any, Any](tmp_path / "d", share=share)["a"] = 1
+    with ReplicatedDict[Any, Any](tmp_path / "d", share=share) as d:
+        d["a"] = 1
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_before_uwsgi_forks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: bool) -> None:
+    """In the process from which uWSGI forks its workers, a dict starts no thread until it is used. Then it warns, and
+    names the option to give."""
+    master = SimpleNamespace(has_threads=1, worker_id=lambda: 0, masterpid=os.getpid, numproc=3)
+    monkeypatch.setitem(sys.modules, "uwsgi", master)
+    before = threading.active_count()
+    with ReplicatedDict[Any, Any](tmp_path / "d", share=share):
+        assert threading.active_count() == before
+    with ReplicatedDict[Any, Any](tmp_path / "d", share=share) as d:
+        with pytest.warns(RuntimeWarning, match="--lazy-apps"):
+            d["a"] = 1
+        assert d["a"] == 1
+
+
+DAEMON = """
+import os
+import daemon
+from replidict import ReplicatedDict
+
+d = ReplicatedDict("d", share=True)
+if {used}:
+    d["started"] = True
+with daemon.DaemonContext(working_directory=os.getcwd()):
+    with d:
+        d["daemon"] = d.get("started", linearizable=True)
+"""
+
+
+@pytest.mark.parametrize("used", [False, True])
+def test_daemon(tmp_path: Path, used: bool) -> None:
+    """A daemon can use a dict that was opened before it was forked, although it has closed all inherited files."""
+    subprocess.run([sys.executable, "-c", DAEMON.format(used=used)], cwd=tmp_path, check=True, timeout=60)
+    with ReplicatedDict[Any, Any](tmp_path / "d", share=True) as d:
+        wait_until(lambda: "daemon" in d, "the daemon has written", 60)
+        assert d["daemon"] is (True if used else None)
+
+
+GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import os
+from replidict import ReplicatedDict
+
+with ReplicatedDict("d", share=True) as d:
+    d["parent"] = 1
+    if not (child := os.fork()):
+        d["child"] = 2
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    assert d.get("child", linearizable=True) == 2
+"""
+
+
+def test_gevent(tmp_path: Path) -> None:
+    """With gevent, both a forked child and its parent can use the dict, although the child inherits the greenlets."""
+    done = run(GEVENT, cwd=tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+# -- beside `replidict serve` -----------------------------------------------------------------------------------------
+
+
+def test_workers_beside_serve(tmp_path: Path) -> None:
+    """A worker attaches to the node of `replidict serve`, is listed by `replidict status`, and waits while `serve` is
+    restarted."""
+    at, http = free_addresses(2)
+    serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
+    with all_closed([serve]):
+        serve.start()
+        with ReplicatedDict[Any, Any](tmp_path / "d", share=True, timeout=60.0) as d:
+            d["a"] = 1
+            assert (d.status().sharing, d.status().address) == ("attached", at)
+            told = [COMMAND, "status", "--node", at, "--json"]
+            assert json.loads(subprocess.check_output(told))["attached"] == [os.getpid()]
+            assert f"process {os.getpid()}" in subprocess.check_output(told[:-1], text=True)
+            serve.end(signal.SIGKILL)
+            future = d.submit("b", 2)
+            serve.start()
+            assert future.result() > 0
+            assert (d.get("a", linearizable=True), d["b"]) == (1, 2)
+
+
+def test_serve_takes_the_node_over(tmp_path: Path) -> None:
+    """`serve` takes over a node that a program has started. The program goes on writing, and each write is applied
+    once."""
+    at, http = free_addresses(2)
+    serve = Serve(tmp_path, "n1", "--addr", at, "--http", http, "--data", "d", "--bootstrap")
+    with (
+        all_closed([serve]),
+        ReplicatedDict[Any, Any](tmp_path / "d", share=True, address=at, timeout=60.0) as d,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        over = threading.Event()
+
+        def count() -> list[Any]:
+            counted = []
+            while not over.is_set():
+                counted.append(d.increment("n"))
+            return counted
+
+        counted = pool.submit(count)
+        for _ in range(2):
+            node = running(tmp_path / "d")
+            serve.start()
+            wait_until(lambda: running(tmp_path / "d") not in (0, node), "serve runs the node")  # noqa: B023
+            serve.end(signal.SIGTERM)
+            d.increment("n")
+        over.set()
+        assert len(set(counted.result())) == len(counted.result())
+        assert d.get("n", linearizable=True) == len(counted.result()) + 2

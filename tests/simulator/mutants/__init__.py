@@ -1,0 +1,56 @@
+"""Guards: pieces of code that keep the package safe. Each can be taken out, and the simulator must notice.
+
+Each guard is a generator that yields (object, attribute, replacement), which remove the guard. Its docstring says what
+goes wrong without it. `without` applies the replacements for a while. `row` names the defect of PySyncObj or the rule
+that the guard stands for, and `within` is the number of seeds in which the simulator must notice.
+
+These are the defects of PySyncObj 0.3.17, and what replidict has instead:
+
+E1   A follower deletes entries that match: `Follower._match`.
+E2   Acknowledgements have no term: `AppendReply.term`.
+E3   Nothing is synced to disk: `Outbox.commit_and_send`, and rule 1 of `storage.store`.
+E4   A crash between writing a dump and truncating the journal loses data: both are in one file and one transaction.
+E5   A snapshot is acknowledged even if it can't be loaded: `InstallSnapshot._install`.
+E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
+E7   A command that raises is applied twice, or stops every node: rule 2 of `machine.state_machine`.
+E8   Several members can change at once, and changes are forgotten after a restart: `raft.reconfiguration`.
+E9   A deposed leader considers itself the leader for 30 s: rule 6 of `Elections`.
+E10  Some callbacks are never called: rules 2 to 5 of `node.proposals`.
+E11  A command may be committed although its error is `LEADER_CHANGED`: there is no such answer.
+E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `Elections`.
+E13  Methods are identified by their position in a list: commands have tags that never change.
+E14  Data from any connection is unpickled: typed messages, and only after authentication.
+E15  Reading the log copies its tail: `storage.log`.
+E16  A write takes 100 ms: no write waits for a timer.
+"""
+
+from __future__ import annotations
+
+from tests.simulator.mutants import (
+    coordination,
+    digest_comparison,
+    elections,
+    large_values,
+    levels,
+    log,
+    members,
+    state,
+    watches,
+)
+from tests.simulator.mutants.guard import GUARDS, STORY_OPTIONS, Guard, without
+
+__all__ = [
+    "GUARDS",
+    "STORY_OPTIONS",
+    "Guard",
+    "coordination",
+    "digest_comparison",
+    "elections",
+    "large_values",
+    "levels",
+    "log",
+    "members",
+    "state",
+    "watches",
+    "without",
+]

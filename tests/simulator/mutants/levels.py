@@ -1,0 +1,75 @@
+"""Guards of the feature level."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from replidict.node import raft_node
+from replidict.raft.state import Peer
+from replidict.storage.schema import FileFormat
+from replidict.version import THIS, Release
+from tests.simulator import level_scenarios
+from tests.simulator.mutants.guard import Replacements, guard
+
+
+@guard("feature levels", scenario=level_scenarios.a_learner_that_has_not_answered)
+def wait_for_learners() -> Replacements:
+    """The level is raised before a learner has reported that it knows it."""
+
+    def raise_level(self: raft_node.FeatureLevel) -> None:
+        peers, voters = self._engine.peers, self._engine.state.members.voters
+        self._engine.peers = {address: peer for address, peer in peers.items() if address in voters}
+        try:
+            original(self)
+        finally:
+            self._engine.peers = peers
+
+    original = raft_node.FeatureLevel._raise
+    yield raft_node.FeatureLevel, "_raise", raise_level
+
+
+@guard("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
+def a_release_that_is_not_known_is_the_first() -> Replacements:
+    """A member that has not reported its release counts as if it knew the level."""
+
+    def known(peer: Peer) -> Release:
+        return THIS
+
+    yield raft_node, "_known", known
+
+
+@guard("feature levels", 25)
+def refuse_before_it_is_proposed() -> Replacements:
+    """A command is proposed before the cluster has reached its level."""
+    yield raft_node.FeatureLevel, "current", THIS.level
+
+
+@guard("feature levels", scenario=level_scenarios.an_older_release_is_put_back_too_late)
+def refuse_older_releases() -> Replacements:
+    """A node with an older release can connect again to members whose log it can't read."""
+
+    def too_old(self: raft_node.FeatureLevel, address: str, release: Release) -> str | None:
+        return None
+
+    yield raft_node.FeatureLevel, "too_old", too_old
+
+
+@guard("feature levels", scenario=level_scenarios.the_next_leader_has_an_older_follower)
+def part_from_older_releases() -> Replacements:
+    """A node stays connected to an older release although its log now has entries that the older release can't read."""
+
+    def stay(self: raft_node.FeatureLevel) -> None:
+        pass
+
+    yield raft_node.FeatureLevel, "_disconnect_older", stay
+
+
+@guard("feature levels", 5)
+def mark_the_file() -> Replacements:
+    """The entry that raises the level is written to a file without marking it, so an older release opens and misreads
+    the file."""
+
+    def follow(self: FileFormat, entries: Any) -> None:
+        pass
+
+    yield FileFormat, "upgrade_for", follow

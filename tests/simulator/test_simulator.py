@@ -1,0 +1,168 @@
+"""Simulates whole clusters: no seed violates an invariant, and each run can be repeated."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from replidict.machine import commands as cmd
+from replidict.options import Options
+from replidict.protocol.peer_messages import AddMember, AppendEntries
+from tests.simulator import Result, simulate
+from tests.simulator.__main__ import main, show, summary
+from tests.simulator.disk import disk_of
+from tests.simulator.failover_scenarios import a_leader_without_power_is_missed_in_time
+from tests.simulator.member_scenarios import change, made
+from tests.simulator.mutants import STORY_OPTIONS
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, until
+
+pytestmark = pytest.mark.simulated
+
+SECONDS = float(os.environ.get("REPLIDICT_SIMULATE_SECONDS", "30"))
+"""How long to try random seeds, in seconds of real time. CI uses 60."""
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_no_seed_breaks_a_promise() -> None:
+    """All invariants hold while machines crash and pause, disks fail, networks split, clocks drift and members
+    change."""
+    began, seed, results = time.monotonic(), 0, list[Result]()
+    while time.monotonic() - began < SECONDS:
+        result = simulate(seed)
+        assert result.violation is None, show(result, 100)
+        results.append(result)
+        seed += 1
+    print(summary(results, time.monotonic() - began))
+    assert len(results) < 20 or {result.changing for result in results} == {False, True}
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_a_quiet_cluster_answers_everything(nodes: int) -> None:
+    """Without faults, every write is acknowledged, and the first leader leads to the end."""
+    result = simulate(12, nodes=nodes, changing=False, seconds=20, kinds=["clock rate"])
+    assert result.violation is None, show(result, 100)
+    assert not result.counts["mixed"], "another seed: an upgrade is a restart"
+    assert result.counts["writes"] > 20
+    assert result.counts["unknown"] == 0
+    assert result.counts["leaders"] == 1
+
+
+def test_without_power_only_silence_tells() -> None:
+    """If the leader's machine loses power, the others wait for the election timeout before they replace it."""
+    with new_cluster(1, 3, STORY_OPTIONS) as cluster:
+        a_leader_without_power_is_missed_in_time(cluster)
+
+
+def test_a_seed_gives_the_same_run_to_the_byte() -> None:
+    """The same seed gives the same trace, even if the process has another hash seed."""
+    code = (
+        "from tests.simulator import simulate; r = simulate(12, seconds=20); print(r.digest, sorted(r.counts.items()))"
+    )
+    runs = {
+        subprocess.run(
+            [sys.executable, "-c", code], cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": seed}, check=True,
+            capture_output=True, text=True,
+        ).stdout
+        for seed in ("1", "2", "77")
+    }  # fmt: skip
+    assert len(runs) == 1
+
+
+def test_members_change_while_writes_go_on() -> None:
+    """Members are added, removed, and added again with new disks, while writes go on."""
+    kinds = ["add a voter", "remove a follower", "remove the leader", "remove and join again"]
+    result = simulate(5, nodes=5, changing=True, kinds=kinds)
+    assert result.violation is None, show(result, 100)
+    assert result.counts["changes"] > 20
+    assert result.counts["removed"] > 5
+    assert result.counts["writes"] > 100
+
+
+def test_a_change_that_was_made_replaces_one_that_was_not() -> None:
+    """A leader crashes with a change of the members that is in no other log, and the next leader commits another change
+    at the same index. When the old leader is back, it uses the committed configuration as soon as it hears of it, even
+    before its log has been corrected (4.1)."""
+    with new_cluster(1, 3, Options()) as cluster:
+        cluster.start()
+        away = a_leader(cluster)
+        assert away.node is not None
+        mine = away.node.engine
+        cluster.network.filter = lambda sender, receiver, message: (
+            away.address not in (sender, receiver) or not isinstance(message, AppendEntries)
+        )
+        mine.replicated_log.append(cmd.NO_OP)  # the next leader begins with one, too, at this index
+        change(away, AddMember("n4:7000", voter=False))
+        until(cluster, lambda: "n4:7000" in mine.state.members.all and not mine.store.pending, "it is in its log")
+        index = mine.state.members.index
+        away.crash()
+        made(cluster, AddMember("n5:7000", voter=False))
+        latest = cluster.checker.members.latest
+        assert latest.index == index and "n5:7000" in latest.all
+        away.start()
+        again = away.node.engine
+        assert "n4:7000" in again.state.members.all
+        until(cluster, lambda: again.state.members == latest, "it goes by what is committed")
+        assert (again.log.last_index, again.log.deleted_entries) == (index, 0)
+        cluster.network.filter = None
+        a_leader(cluster)
+        assert again.state.members == latest and away.node.status().entries_deleted == 2
+
+
+def test_another_seed_gives_another_run() -> None:
+    """Two seeds give different runs."""
+    assert simulate(1, seconds=5).digest != simulate(2, seconds=5).digest
+
+
+def test_a_failing_seed_replays_exactly() -> None:
+    """The same seed violates the same invariant at the same step, with the same trace."""
+    runs = (simulate(seed, without="one-vote-a-term") for seed in range(25))
+    first = next(run for run in runs if run.violation is not None)
+    second = simulate(first.seed, without="one-vote-a-term")
+    assert str(first.violation) == str(second.violation)
+    assert (first.digest, first.trace) == (second.digest, second.trace)
+
+
+def test_a_failure_is_shown_with_its_seed(capsys: pytest.CaptureFixture[str]) -> None:
+    """`python -m tests.simulator` prints the seed, the violated invariant and the last steps, and exits with status
+    1."""
+    assert main(["--seeds", "5", "--jobs", "2", "--without", "vote-after-the-disk"]) == 1
+    shown = capsys.readouterr().out
+    assert re.search(r"seed \d on \d nodes", shown)
+    assert "durability: " in shown
+    assert "RequestVote(" in shown
+    assert main(["--seeds", "1", "--jobs", "1", "--seconds", "5"]) == 0
+    assert "1 seeds" in capsys.readouterr().out
+
+
+def test_an_acknowledgement_may_come_after_its_entry_was_replaced() -> None:
+    """A leader that has not heard of its successor may be told that a follower has an entry, although the successor has
+    replaced it there by now. The simulator accepts this, because no majority can have had the entry."""
+    with new_cluster(1, 5, Options()) as cluster:
+        cluster.start()
+        first = a_leader(cluster)
+        replaces, follower, *_ = (machine for machine in cluster.machines.values() if machine is not first)
+        assert first.node is not None and replaces.node is not None
+        old, new = first.node.engine, replaces.node.engine
+        index, term = old.log.last_index + 1, old.state.term
+        cluster.network.filter = lambda sender, receiver, message: (
+            sender != first.address
+            or (receiver == follower.address and isinstance(message, AppendEntries) and bool(message.entries))
+        )
+        cluster.network.block([(address, first.address) for address in cluster.machines], give_up=False)
+        old.replicated_log.append(cmd.NO_OP)
+        first.wake()
+        until(cluster, lambda: disk_of(follower).shadow.last_index() == index, "a follower has the entry")
+        new.elections._become_candidate(transfer=True)
+        replaces.wake()
+        until(cluster, lambda: disk_of(follower).shadow.holds(index, term + 1), "it is replaced")
+        cluster.network.unblock([(follower.address, first.address)])
+        until(cluster, lambda: old.peers[follower.address].match_index == index, "the acknowledgement arrives")
+        assert old.state.is_leader and old.state.term == term and old.state.commit_index < index

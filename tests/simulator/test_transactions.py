@@ -1,0 +1,98 @@
+"""Simulates transactions under faults: money, duties and seats stay consistent, and the results are strictly
+serializable."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from replidict.api import transaction
+from replidict.api.transaction import Commit, Transaction
+from replidict.machine import commands as cmd
+from replidict.machine import transactions
+from replidict.machine.key_map import KeyMap
+from replidict.machine.transactions import planned_together
+from tests.simulator.bank import simulate_bank
+from tests.support.history import Operation
+from tests.support.linearizability import check
+
+
+def test_transactions_hold_under_faults() -> None:
+    """Whatever crashes, failing disks, partitions and pauses occur, no node's state breaks a rule, and the results that
+    the clients got are strictly serializable."""
+    done = conflicts = 0
+    for seed in range(5):
+        violation, some, others = simulate_bank(seed)
+        assert violation is None, violation
+        done, conflicts = done + some, conflicts + others
+    assert done > 100 and conflicts > 0
+
+
+prepared = transaction.prepared
+store_all = KeyMap.store_all
+
+
+def without_a_read(t: Transaction[Any, Any]) -> Commit:
+    commit = prepared(t)
+    commit.checks = commit.checks[:1]
+    return commit
+
+
+def without_the_whole(t: Transaction[Any, Any]) -> Commit:
+    commit = prepared(t)
+    commit.whole = None
+    return commit
+
+
+def by_presence(op: Any, items: Mapping[Any, Any], place: Any, revision: int) -> list[bytes] | None:
+    changed = [key for key, seen in op.checks if (seen is None) is not (items.get(place(key)) is None)]
+    return changed if changed or op.whole not in (None, revision) else None
+
+
+def together_without_checks(ops: list[cmd.Transact], items: Mapping[Any, Any], revision: int) -> Any:
+    return planned_together([replace(op, checks=[]) for op in ops], items, revision)
+
+
+GUARDS: dict[str, tuple[Any, str, Any]] = {
+    "checks are evaluated": (transactions, "conflicts", lambda *ignored: None),
+    "checks are evaluated in a batch of transactions": (transactions, "planned_together", together_without_checks),
+    "checks are evaluated by revision": (transactions, "conflicts", by_presence),
+    "each read is recorded": (transaction, "prepared", without_a_read),
+    "a phantom is seen": (transaction, "prepared", without_the_whole),
+    "a transaction is not split": (KeyMap, "store_all", lambda self, pairs: store_all(self, pairs[:1])),
+}
+
+
+@pytest.mark.parametrize("guard", GUARDS)
+def test_a_missing_guard_is_found(guard: str) -> None:
+    """Without the guard, one of the first seeds breaks a rule."""
+    with mock.patch.object(*GUARDS[guard]):
+        assert any(simulate_bank(seed)[0] is not None for seed in range(8))
+
+
+def transact(client: str, call: float, ret: float | None, reads: Any, writes: Any, result: Any = True) -> Operation:
+    return Operation(client, call, ret, "transact", None, (tuple(reads.items()), tuple(writes.items())), result)
+
+
+def test_the_checker_knows_transactions() -> None:
+    """The checker accepts results that some order explains, even if one outcome is unknown. It rejects write skew, a
+    stale read, and an order that contradicts the times of the calls."""
+    start = {"a": 1, "b": 1}
+    skew = [
+        transact("x", 0, 3, {"a": 1, "b": 1}, {"a": 2}),
+        transact("y", 1, 4, {"a": 1, "b": 1}, {"b": 3}),
+    ]
+    assert not check(skew, initial=start).ok
+    assert check([skew[0], transact("y", 1, 4, {"a": 2, "b": 1}, {"b": 3})], initial=start).ok
+    late = [transact("x", 0, 1, {"a": 1}, {"a": 2, "b": None}), transact("y", 2, 3, {"b": 1}, {"c": 1})]
+    assert not check(late, initial=start).ok
+    unknown = [
+        transact("x", 0, None, {"a": 1}, {"a": 2, "b": 2}, None),
+        transact("y", 2, 3, {"a": 2, "b": 2}, {"c": 1}),
+    ]
+    assert check(unknown, initial=start).ok
+    assert not check([*unknown, transact("z", 4, 5, {"a": 1}, {"c": 2})], initial=start).ok

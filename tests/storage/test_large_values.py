@@ -1,0 +1,349 @@
+"""Large values are stored once in a node's file, as long as its log or its state needs them."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any, get_args
+
+import pytest
+
+from replidict.errors import StorageError
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.protocol.peer_messages import Entry
+from replidict.storage import database, large_values, log, snapshot, state_table
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.offline import inspect
+from tests.storage.test_scrubber import Scrubbing
+from tests.support.storage import (
+    Rig,
+    encode,
+    execute,
+    flip,
+    format_of,
+    image,
+    put,
+    raised,
+    rig,
+    verdict,
+    what_inspect_says,
+)
+
+LARGE = large_values.LARGE_BYTES
+RNG = random.Random(7)
+NOISE = RNG.randbytes(1 << 20)
+
+
+def noise(length: int) -> bytes:
+    """Return a random value whose encoding has `length` bytes or a few more."""
+    start = RNG.randrange(len(NOISE) - min(length, len(NOISE) // 2))
+    return (NOISE[start:] + NOISE)[:length]
+
+
+def count(db: sqlite3.Connection, table: str) -> int:
+    return int(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+
+
+def odd(one: Rig) -> list[Any]:
+    """Return rows of the two tables that should not exist or are missing, and differences between the file and
+    memory."""
+    if not one.store.format.has_large:
+        return []
+    db, first = one.connection, one.log.start.index + 1 << 16
+    found: list[Any] = []
+    for sql in (
+        "SELECT position FROM large_state WHERE id NOT IN (SELECT id FROM large_value)",
+        "SELECT position FROM large_state WHERE position NOT IN (SELECT position FROM state WHERE value = x'')",
+        f"SELECT id FROM large_value WHERE id < {first} AND id NOT IN (SELECT id FROM large_state)",
+        f"SELECT id FROM large_value WHERE id >= {first} AND id >> 16 NOT IN (SELECT idx FROM log)",
+    ):
+        found += db.execute(sql).fetchall()
+    if dict(db.execute("SELECT position, id FROM large_state")) != one.store.large.referring:
+        found.append("memory")
+    if one.store.large.waiting_bytes != sum(each.length for each in one.store.large.waiting):
+        found.append("bytes")
+    return found
+
+
+def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:
+    """Whether a restarted node has the same state. Its log may have been compacted."""
+    *_, entries = found
+    return bool(entries == expected[-1][len(expected[-1]) - len(entries) :] and found[:-1] == expected[:-1])
+
+
+# -- writing --------------------------------------------------------------------------------------------------------
+
+
+def test_every_value_of_a_command_is_known() -> None:
+    """`values` returns everything that the operations of a command store, in order, even if they are nested."""
+    writes: list[cmd.Operation] = [
+        cmd.Put(b"k", b"1"), cmd.Add(b"k", b"2"), cmd.SetDefault(b"k", b"3"), cmd.CompareAndSet(b"k", b"-", b"4"),
+        cmd.Replace(b"k", b"5", 1), cmd.Append("s/", b"c", None), cmd.PutJob("q/", b"d", 0, 0),
+    ]  # fmt: skip
+    inner = cmd.Transact(
+        [(b"k", 1)], [cmd.Put(b"k", b"8"), cmd.Rewrite(b"k", b"9"), cmd.Expiring(cmd.Put(b"k", b"0"), 1, 1)]
+    )
+    others: list[cmd.Operation] = [
+        cmd.Update([(b"k", b"6"), (b"l", b"7")]), inner, cmd.Expiring(cmd.Add(b"k", b"a"), 1, None),
+        cmd.Fenced("n", 1, cmd.Expiring(cmd.Put(b"k", b"b"), 1, None)), cmd.Fenced("n", 1, inner),
+    ]  # fmt: skip
+    without: list[cmd.Operation] = [cmd.Delete(b"k"), cmd.PopItem(), cmd.Take(b"k"), cmd.Expire(b"k", 1)]
+    sums: list[cmd.Operation] = [cmd.Increment(b"k", b"1", b"1"), cmd.IncrementExpiring(b"k", b"1", b"1", 1)]
+    found = b"".join(large_values.values(cmd.Batch(1, 1, 0, [*writes, *without, *sums, *others])))
+    assert found == b"12345cd67890ab890"
+    assert list(large_values.values(cmd.NoOp())) == []
+    fields = {"value", "items", "operation", "writes"}
+    storing = {kind for kind in get_args(cmd.Operation) if fields & set(kind.__annotations__)}
+    assert storing == {type(each) for each in (*writes, *others)}, "a new operation that stores something?"
+    sums += [
+        cmd.Transact([], [cmd.Delete(b"k"), cmd.Increment(b"k", b"1", b"1")]),
+        cmd.Fenced("n", 1, cmd.Increment(b"k", b"1", b"1")),
+    ]
+    without += [cmd.Transact([], [cmd.Delete(b"k")]), cmd.Fenced("n", 1, cmd.Transact([], [cmd.Delete(b"k")]))]
+    assert all(map(large_values.stores_value, (*writes, *others, *sums)))
+    assert not any(map(large_values.stores_value, without))
+
+
+@pytest.mark.parametrize("length", [LARGE - 8, LARGE, 65_530, 65_536, 1_000_000])
+def test_a_large_value_is_written_once(tmp_path: Path, length: int) -> None:
+    """A value that is longer than `LARGE_BYTES` is stored in a row of its own, and not in those of its entry and its
+    key. A shorter one is stored in these two."""
+    value = noise(length)
+    with rig(tmp_path, log_retain=100) as one:
+        raised(one)
+        one.put("k", value)
+        one.store.flush()
+        (command,) = one.connection.execute("SELECT command FROM log ORDER BY idx DESC LIMIT 1").fetchone()
+        (state,) = one.connection.execute("SELECT value FROM state").fetchone()
+        if len(encode(value)) > LARGE:
+            assert len(command) < 100 and state == b""
+            assert one.connection.execute("SELECT value FROM large_value").fetchall() == [(encode(value),)]
+            assert format_of(one.file) == 3
+        else:
+            assert encode(value) in command and state == encode(value)
+            assert format_of(one.file) == 2
+        expected = one.everything()
+    with rig(tmp_path, log_retain=100) as again:
+        assert again.everything() == expected
+        assert again.content() == {"k": value}
+        assert not odd(again)
+
+
+def bytes_written() -> int:
+    text = Path("/proc/self/io").read_text()
+    return int(text.split("wchar: ")[1].split()[0])
+
+
+def test_what_is_written_for_each_byte_stored(tmp_path: Path) -> None:
+    """For each byte of large values, a little more than two bytes are written. Writing them to the log and to the state
+    table, each through the write-ahead log, would take four."""
+    size, number = 256 * 1024, 100
+    with rig(tmp_path, log_retain=20) as one:
+        raised(one)
+        for each in range(20):
+            one.put(f"k{each % 16}", noise(size))
+        before = bytes_written()
+        for each in range(number):
+            one.put(f"k{each % 16}", noise(size))
+        assert (bytes_written() - before) / (size * number) < 2.15
+        assert not odd(one)
+
+
+# -- deleting -------------------------------------------------------------------------------------------------------
+
+
+def test_what_looks_like_a_value_is_not_taken_for_one(tmp_path: Path) -> None:
+    """Keys and values that contain the header of a large value, or a whole one, are stored correctly."""
+    value = noise(LARGE + 10)
+    encoded = encode(value)
+    heads = b"\xc5" + len(encoded).to_bytes(2)
+    with rig(tmp_path, log_retain=100) as one:
+        raised(one)
+        one.perform(put(f"{heads!r}", heads * 5), put("inside", heads + encoded), put("k", value), put("again", value))
+        one.put("one letter", heads * (LARGE // 2))
+        expected = one.everything()
+        one.store.flush()
+        assert count(one.connection, "large_value") == 4
+    with rig(tmp_path, log_retain=100) as again:
+        assert again.everything() == expected
+        assert not odd(again)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_file_has_exactly_the_rows_that_are_needed(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    """After writes of all kinds and sizes, truncated logs, compaction, snapshots and crashes, each restart finds the
+    same state, and the file contains no superfluous rows."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(database, "presize", lambda *arguments: None)  # it would take longer than everything else
+    monkeypatch.setattr(large_values, "LARGE_BYTES", 255)
+    monkeypatch.setattr(state_table, "GATHER_ENTRIES", rng.choice((2, 5, 20)))
+    monkeypatch.setattr(state_table, "STEP_PAGES", rng.choice((1, 16)))
+    monkeypatch.setattr(state_table, "STEP_BYTES", rng.choice((1, 10_000)))
+    monkeypatch.setattr(state_table, "WHOLE_BYTES", rng.choice((1, 1 << 20)))
+    monkeypatch.setattr(log, "COMPACT_STEP", rng.choice((1, 7, 5_000)))
+    monkeypatch.setattr(log, "MEMORY_BYTES", rng.choice((500, 1 << 20)))
+    retain = rng.choice((0, 3, 30))
+    one, crashes, installed = raised(Rig(tmp_path / "n", log_retain=retain)), 0, 0
+    request.addfinalizer(lambda: one.crash())
+
+    def pair() -> tuple[bytes, bytes]:
+        value = noise(rng.choice((10, 250, 260, 1_000, 70_000)))
+        return encode_key(rng.choice("abcdefgh")), encode(value if rng.random() < 0.9 else b"same" * 100)
+
+    def operation() -> cmd.Operation:
+        (key, value), (_, other) = pair(), pair()
+        return rng.choice([
+            cmd.Put(key, value), cmd.Put(key, value), cmd.Add(key, value), cmd.SetDefault(key, value),
+            cmd.CompareAndSet(key, other, value), cmd.Delete(key), cmd.PopItem(),
+            cmd.DeletePrefix(rng.choice("abcdefgh")),
+            cmd.Update([pair() for _ in range(rng.randrange(4))]),
+            cmd.Transact([], [cmd.Put(key, value), cmd.Delete(key), cmd.Put(key, other)]),
+            cmd.Clear() if rng.random() < 0.2 else cmd.Put(key, value),
+        ])  # fmt: skip
+
+    for step in range(250):
+        what = rng.random()
+        if what < 0.05:
+            before = one.everything()
+            rng.choice((one.crash, one.close))()
+            one, crashes = Rig(tmp_path / "n", log_retain=retain), crashes + 1
+            assert same(one.everything(), before), step
+        elif what < 0.1:
+            entries = one.append(operation(), operation())
+            one.store.commit()
+            one.log.truncate(entries[-1].index)
+            one._sequence -= 1
+            if len(entries) > 1:
+                one.log.truncate(entries[0].index)
+                one._session = one._sequence = 0
+            one.store.commit()
+        elif what < 0.13:
+            made = one.snapshot(tmp_path / "snapshot")
+            one.perform(operation())
+            one.install(made)
+            installed += 1
+        else:
+            one.perform(*(operation() for _ in range(rng.randint(1, 3))))
+        assert not odd(one), step
+    assert crashes and installed
+    one.store.flush()
+    assert inspect(tmp_path / "n").digest == one.machine.digest()
+
+
+# -- reading the file -----------------------------------------------------------------------------------------------
+
+
+def fill(one: Rig) -> None:
+    """Write large and small values. Some are overwritten, and the last ones are only in the log."""
+    rng = random.Random(1)
+    raised(one)
+    for number in range(12):
+        one.perform(*(put(f"k{each}", rng.randbytes(rng.choice((10, LARGE + 1, 3 * LARGE)))) for each in range(6)))
+        if number == 9:
+            one.store.flush()
+
+
+def test_snapshots_and_backups_are_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Snapshots, backups and digests don't depend on how a node stores large values, so older releases can read
+    them."""
+    made = []
+    for limit in (LARGE, 1 << 30):
+        monkeypatch.setattr(large_values, "LARGE_BYTES", limit)
+        with rig(tmp_path / f"n{limit}", log_retain=5) as one:
+            fill(one)
+            one.store.flush()
+            assert count(one.connection, "state WHERE value = x''") == (4 if limit == LARGE else 0)
+            made.append(snapshot.create(one.store.uri, tmp_path / f"snapshot{limit}"))
+            digest, expected = one.machine.digest(), one.content()
+        assert (made[-1].format, format_of(one.file)) == (2, 3 if limit == LARGE else 2)
+    first, second = made
+    assert first.path.read_bytes() == second.path.read_bytes()
+    assert inspect(tmp_path / f"n{LARGE}").digest == inspect(tmp_path / f"n{1 << 30}").digest == digest
+    monkeypatch.setattr(large_values, "LARGE_BYTES", LARGE)
+    with rig(tmp_path / "to") as other:
+        fill(other)
+        other.install(first)
+        assert other.content() == expected and not odd(other)
+        assert count(other.connection, "large_value") == 0, "they are copied into their rows"
+        other.perform(put("k1", noise(LARGE * 2)))
+        other.store.flush()
+        assert count(other.connection, "large_state") == 1 and not odd(other)
+
+
+def test_inspect_shows_whole_entries(tmp_path: Path) -> None:
+    """The last entries are shown with their large values."""
+    with rig(tmp_path, log_retain=100) as one:
+        fill(one)
+        expected = one.everything()[-1][-5:]
+    found = inspect(tmp_path, last=5)
+    assert [Entry(each.index, each.term, each.command) for each in found.entries] == expected
+    assert found.damage is None
+
+
+IN_LOG = "(SELECT max(id) FROM large_value)"
+IN_STATE = "(SELECT id FROM large_state ORDER BY id LIMIT 1)"
+DAMAGE = [
+    (f"UPDATE large_value SET value = zeroblob(length(value)) WHERE id = {IN_LOG}", "checksum of log entry"),
+    (f"UPDATE large_value SET at = at - 1 WHERE id = {IN_LOG}", "checksum of log entry"),
+    (f"UPDATE large_value SET id = id + 1 WHERE id = {IN_LOG}", "checksum of"),
+    (f"DELETE FROM large_value WHERE id = {IN_LOG}", "checksum of log entry"),
+    (f"UPDATE large_value SET value = zeroblob(length(value)) WHERE id = {IN_STATE}", "checksum of state row"),
+    (f"DELETE FROM large_value WHERE id = {IN_STATE}", "checksum of state row"),
+    ("DELETE FROM large_state", "checksum of state row"),
+    ("UPDATE large_state SET position = position + 100", "checksum of state row"),
+    (f"UPDATE large_state SET id = 1 WHERE id = {IN_STATE}", "checksum of state row"),
+    ("DROP TABLE large_state", "no such table"),
+]
+
+
+@pytest.fixture(scope="module")
+def filled(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, tuple[Any, ...]]:
+    """A directory with some large values that only the state needs, and others that only the log needs."""
+    path = tmp_path_factory.mktemp("filled")
+    with rig(path / "n", log_retain=3) as one:
+        fill(one)
+        one.put("last", noise(LARGE + 1))
+        one.store.flush()
+        one.put("later", noise(LARGE + 1))
+        one.store.flush()
+        for number in range(state_table.GATHER_ENTRIES + 1):
+            one.put("small", number)
+        one.store.flush()
+        one.put("last", noise(LARGE + 2))
+        expected = one.everything()
+    return path / "n", expected
+
+
+def test_a_damaged_index_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path) -> None:
+    """A node does not start if the index of `large_state` is damaged, because it determines which values are still
+    needed."""
+    path = image(filled[0], tmp_path / "copy", mark=False)
+    execute(path / FILE_NAME, "PRAGMA wal_checkpoint(TRUNCATE)")
+    find = "SELECT rootpage * page_size FROM sqlite_master, pragma_page_size WHERE name GLOB '*index_large_state*'"
+    ((end_of_page,),) = execute(path / FILE_NAME, find)
+    flip(path / FILE_NAME, end_of_page - 1, 0)  # the end of the first entry
+    assert "index" in what_inspect_says(path) and "index" in verdict(path, filled[1])
+
+
+@pytest.mark.parametrize(("statement", "reason"), DAMAGE)
+def test_damage_is_seen(filled: tuple[Path, tuple[Any, ...]], tmp_path: Path, statement: str, reason: str) -> None:
+    """A large value that was changed, moved or lost is detected when the node starts, by `inspect`, by the scrubber,
+    and when a snapshot is created."""
+    path = image(filled[0], tmp_path / "copy", mark=False)
+    execute(path / FILE_NAME, statement)
+    assert reason in what_inspect_says(path)
+    assert reason in verdict(path, filled[1])
+    if "state" in reason:
+        with pytest.raises(StorageError, match=reason):
+            snapshot.create((path / FILE_NAME).absolute().as_uri(), tmp_path / "snapshot")
+    path = image(filled[0], tmp_path / "running", mark=False)
+    one = Rig(path, log_retain=3)
+    one.connection.execute(statement)
+    with closing(Scrubbing(one)) as scrub, pytest.raises(StorageError, match=reason):
+        scrub.whole_pass()
+    one.crash()

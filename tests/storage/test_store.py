@@ -1,0 +1,517 @@
+"""One node's disk: what is written together, what a restart finds, and what is never deleted."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict.machine import commands as cmd
+from replidict.machine.codec import DEFAULT_CODEC, encode_key
+from replidict.machine.state_machine import StateMachine
+from replidict.protocol.peer_messages import Entry
+from replidict.storage import log, schema, snapshot, state_table
+from replidict.storage.database import log_bytes
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.log import COMPACT_STEP
+from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
+from replidict.storage.store import CHECKPOINT_PAGES
+from tests.machine.test_state_machine import reloaded
+from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
+
+# -- commits --------------------------------------------------------------------------------------------------------
+
+
+def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
+    """Truncating the log, appending entries and voting share one commit. So a crash leaves either the old log or the
+    new one, and never loses a vote that was sent (figure 2, persistent state)."""
+    one = Rig(tmp_path, wrap=Failing)
+    for number in range(5):
+        one.append(put("k", number))
+    one.store.commit()
+    cut = one.log.last_index - 1
+    one.log.truncate(cut)
+    one.log.append([Entry(cut + number, 2, cmd.NO_OP) for number in range(500)])
+    one.store.set_vote(2, "another")
+    one.wrapped.statements.clear()
+    one.store.commit()
+    one.store.commit()  # nothing to write
+    inside = one.wrapped.statements
+    assert inside.count("BEGIN IMMEDIATE") == inside.count("COMMIT") == 1
+    assert (inside[0], inside[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
+    assert one.log.durable_index == cut + 499
+    with after_a_crash(one) as again:
+        assert (again.log.last_index, again.log.last_term) == (cut + 499, 2)
+        assert (again.store.term, again.store.voted_for) == (2, "another")
+
+
+def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:
+    """Each commit syncs the write-ahead log. Deleted pages are not overwritten with zeros, and statement journals are
+    not written to temporary files: each would write a large value once more."""
+    with rig(tmp_path) as one:
+        for name, value in {"journal_mode": "wal", "synchronous": 2, "secure_delete": 0, "temp_store": 2}.items():
+            assert one.connection.execute(f"PRAGMA {name}").fetchone() == (value,), name
+
+
+def test_a_large_transaction_leaves_no_long_write_ahead_log(tmp_path: Path) -> None:
+    """After a large transaction, such as the installation of a snapshot, the write-ahead log soon shrinks again."""
+    limit = log_bytes(4096)
+    with rig(tmp_path) as one:
+        one.perform(cmd.Update([(encode_key(number), bytes(1024 * 1024)) for number in range(40)]))
+        sizes = [len(one.wal())]
+        for number in range(2 * GATHER_ENTRIES):
+            one.put("small", number)
+            sizes.append(Path(f"{one.file}-wal").stat().st_size)
+        assert max(sizes) > limit
+        assert sizes[-1] <= limit
+
+
+def test_the_id_of_a_peer_survives_a_crash(tmp_path: Path) -> None:
+    """The id of the first node seen at an address is on disk before the peer is accepted."""
+    one = Rig(tmp_path)
+    assert one.store.pin("peer:1", "first") is None
+    with after_a_crash(one) as again:
+        assert again.store.pin("peer:1", "first") is None
+        refusal = again.store.pin("peer:1", "second")
+        assert refusal is not None and "peer:1 was first and is now second" in refusal
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_state_never_gets_ahead_of_the_members(tmp_path: Path) -> None:
+    """When the state table is brought up to date, as for a backup, a configuration that it covers is written first.
+    After a crash, nobody would look for it among the applied entries (thesis 4.1)."""
+    one = Rig(tmp_path, founders=["local", "other"])
+    one.put("k", 1)
+    one.perform_alone(cmd.Configuration(["local"], []))
+    index = one.log.last_index
+    one.store.set_members(schema.Members(index, ["local"], []))
+    one.store.flush()
+    with after_a_crash(one) as again:
+        assert again.store.applied.index == again.store.members.index == index
+
+
+def test_a_snapshot_forgets_who_was_removed(tmp_path: Path) -> None:
+    """If a snapshot says that a member was removed, the node forgets the id of that member, too, because another node
+    may join at its address (thesis 4.1)."""
+    with rig(tmp_path / "source") as source:
+        source.put("k", 1)
+        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
+    one = Rig(tmp_path / "n", founders=["local", "other"])
+    assert one.store.pin("other", "a disk") is None
+    one.install(made)
+    assert dict(one.store.pins) == {}
+    with after_a_crash(one) as again:
+        assert again.store.members.voters == ["local"]
+        assert again.store.pin("other", "another disk") is None
+
+
+def test_every_bit_of_a_row_counts() -> None:
+    """If any bit of a row's numbers flips, the checksum changes."""
+    masks = [0, *(1 << bit for bit in range(62))]
+    assert len({schema.log_crc(70_001 ^ mask, 3, b"command", 70_000) for mask in masks}) == 63
+    assert len({schema.log_crc(70_001, 3 ^ mask, b"command", 70_000) for mask in masks}) == 63
+    assert len({schema.log_crc(70_001, 3, b"command", 70_000 ^ mask) for mask in masks}) == 63
+    assert len({schema.state_crc(70_001 ^ mask, b"key", b"value", 3) for mask in masks}) == 63
+
+
+@pytest.mark.parametrize("cut", [False, True])
+def test_close_in_the_middle_of_things(tmp_path: Path, caplog: pytest.LogCaptureFixture, cut: bool) -> None:
+    """A node can be closed before an appended entry or a truncation of its log is written. Its file can be opened
+    again, and no error is logged."""
+    one = Rig(tmp_path)
+    for number in range(5):
+        one.perform(put("k", number))
+    last = one.log.last_index
+    one.append(put("k", "waits"))
+    if cut:
+        one.store.commit()
+        one.log.truncate(last + 1)
+    one.close()
+    assert caplog.text == ""
+    with rig(tmp_path) as again:
+        assert again.content()["k"] in (4, "waits")
+
+
+# -- restart, growth ------------------------------------------------------------------------------------------------
+
+
+def test_a_restart_replays_a_short_tail(tmp_path: Path) -> None:
+    """The state table follows the log closely, so a restart replays only a few hundred entries."""
+    one = Rig(tmp_path)
+    for number in range(0, 10 * GATHER_ENTRIES, 8):
+        one.commit([entry for each in range(number, number + 8) for entry in one.append(put(f"k{each % 50}", each))])
+        assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 9
+    expected = one.content()
+    with after_a_crash(one) as again:
+        assert list(again.content().items()) == list(expected.items()), "in insertion order"
+        assert 0 < again.replayed <= GATHER_ENTRIES + 9
+    with rig(tmp_path) as again:
+        assert again.replayed == 0, "closed properly: nothing to replay"
+        assert again.content() == expected
+
+
+def test_a_write_waits_for_few_pages_of_a_large_dict(tmp_path: Path) -> None:
+    """Changes all over a large dict are written to its table a few pages at a time, so no write waits for hundreds of
+    them, nor for a checkpoint of many. A restart still has few entries to replay."""
+    keys, rng = 20_000, random.Random(1)
+    with rig(tmp_path) as one:
+        one.perform(cmd.Update([(encode_key(f"k{number}"), DEFAULT_CODEC.encode("x" * 100)) for number in range(keys)]))
+        for number in range(2 * GATHER_ENTRIES):
+            before = one.store.applied.index
+            one.perform(*[put(f"k{rng.randrange(keys)}", number) for _ in range(4)])
+            assert one.store.applied.index - before <= 20, "about 64 keys"
+            assert one.log.last_index - one.store.applied.index <= GATHER_ENTRIES + 1
+            if number > GATHER_ENTRIES + 64:  # the steps have begun
+                assert len(written(one.wal())) < 3 * CHECKPOINT_PAGES * FRAME, "the next checkpoint has little to copy"
+
+
+def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the disk is too full for a step, its edits are made in pieces. Between any two of them, a snapshot, an
+    inspection and a restart find the state after the step."""
+    monkeypatch.setattr(state_table, "PIECE_ROWS", 3)
+    with rig(tmp_path / "node") as one:
+        large = "x" * 20_000
+        raised(one, 3).perform(*[cmd.Expiring(put(f"old/{n}", large), 1000, None) for n in range(4)])
+        one.perform(put("shrinks", large), put("grows", 1), *[put(f"k{number}", 1) for number in range(4)])
+        one.store.tidy()
+        one.perform(cmd.DeletePrefix("old/"), put("shrinks", 2), put("grows", large), put("new", 2))
+        one.perform(*[put(f"k{number}", 2) for number in range(4)])
+        images: list[Path] = []
+        one.store.table.fits = lambda pages: False
+        one.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
+        one.store.flush()
+        assert len(images) == 8, "two pieces each of removed rows, rewritten ones, deadlines and large values"
+        for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
+            uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
+            assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
+            snapshot.check_source(uri, "the node's file")
+            with rig(path) as again:
+                assert (again.content(), again.machine.digest()) == (one.content(), one.machine.digest())
+                counts = [f"(SELECT count(*) FROM {table})" for table in ("state", "large_value")]
+                assert again.connection.execute(f"SELECT {', '.join(counts)}").fetchone() == (7, 1)
+                assert not state_table.unfinished(again.connection)
+
+
+@pytest.mark.parametrize("then", ["room", "full at the next step", "full while deleting"])
+def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    """A step only records that many rows are removed. Until the last is deleted, a snapshot and a restart find the
+    state without them, also after a second mass deletion, or when the disk fills up."""
+    monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
+    with rig(tmp_path / "node") as one:
+        raised(one, 3).perform(cmd.Update([(encode_key(f"{'abcd'[n % 4]}/{n}"), b"\x01") for n in range(1200)]))
+        one.store.flush()
+        images = count()
+
+        def rows(node: Rig) -> int:
+            return int(node.connection.execute("SELECT count(*) FROM state").fetchone()[0])
+
+        def check(expected: int) -> None:
+            assert rows(one) == expected
+            path = image(tmp_path / "node", tmp_path / str(next(images)))
+            made = snapshot.create(f"{(path / FILE_NAME).as_uri()}?mode=ro", tmp_path / "snapshot")
+            with rig(path) as again:
+                assert again.content() == one.content() and rows(again) == made.keys == len(one.content())
+
+        for prefix, before, after in [("a/", 1200, 1100), ("b/", 1100, 1000)]:
+            one.perform(cmd.DeletePrefix(prefix), put("d/3", prefix))
+            one.store.write_changes()
+            check(before)
+            one.store.delete_leftover(until=lambda: True)
+            check(after)
+        one.store.table.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
+        if then == "full while deleting":
+            one.store.delete_leftover(until=lambda: True)
+            check(600)
+        one.perform(cmd.DeletePrefix("c/"))
+        one.store.write_changes()
+        check(1000 if then == "room" else 300)
+        if then == "room":
+            one.store.delete_leftover(until=lambda: False)
+            check(750)
+        one.store.flush()
+        check(300)
+        assert not state_table.unfinished(one.connection)
+
+
+def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:
+    """The step that applies the command neither deletes the rows nor hashes them. The next few writes do, and a crash
+    before that loses nothing."""
+    with rig(tmp_path / "node") as one:
+        keys = [encode_key(f"old/{number}") for number in range(GATHER_ROWS_AGAIN + 1)]
+        one.perform(cmd.Update([(key, b"\x01") for key in keys]))
+        one.store.flush()
+        one.perform(cmd.DeletePrefix("old/"))
+        assert len(one.machine._digest._deleted) == len(keys) and one.machine.digest_is_slow()
+        for number in range(REST_ENTRIES):
+            one.put("new", number)
+        assert one.store.applied.rows == len(keys) and not one.machine.digest_is_slow()
+        with rig(image(tmp_path / "node", tmp_path / "crashed")) as crashed:
+            assert crashed.content() == one.content() == {"new": REST_ENTRIES - 1}
+        one.store.update_table()
+        assert one.store.applied.rows == len(state_of(one)) == 1
+        assert one.machine.digest() == reloaded(one.machine).digest()
+
+
+@pytest.mark.parametrize(("keys", "size"), [(1000, 10), (30, 100_000)])
+def test_a_small_dict_is_written_as_a_whole(tmp_path: Path, keys: int, size: int) -> None:
+    """In a small dict the same rows change again and again, so the changes gather, and each row is written once."""
+    with rig(tmp_path) as one:
+        gathered, moved = 0, 0
+        while not moved:
+            before = one.store.applied.index
+            one.perform(*[put(f"k{(gathered * 7 + each) % keys}", "x" * size) for each in range(5)])
+            gathered += 1
+            moved = one.store.applied.index - before
+        assert moved >= gathered - 1 and gathered * 5 * size > min(keys * size, GATHER_BYTES)
+
+
+@pytest.mark.parametrize("at_once", [1, 20])
+def test_a_write_waits_for_few_large_values(tmp_path: Path, at_once: int) -> None:
+    """Large values are written to the table about as fast as they arrive, so no write waits for many of them, and few
+    gather in memory."""
+    size = 256 * 1024
+    with rig(tmp_path) as one:
+        for number in range(160 // at_once):
+            before = one.store.applied.index
+            puts = [put(f"k{(number * at_once + each) % 60}", "x" * size) for each in range(at_once)]
+            one.commit([entry for each in puts for entry in one.append(each)])
+            moved = one.store.applied.index - before
+            assert moved * size <= STEP_BYTES + at_once * size
+            assert (one.log.last_index - one.store.applied.index) * size <= GATHER_BYTES + 2 * at_once * size
+        assert one.store.applied.index > 50, "enough has gathered"
+
+
+@pytest.mark.parametrize("log_retain", [0, 1000])
+def test_file_and_log_do_not_grow_with_writes(tmp_path: Path, log_retain: int) -> None:
+    """After 50,000 writes to ten keys, the file and the log are no larger than what has to be kept."""
+    with rig(tmp_path, log_retain=log_retain) as one:
+        sizes: list[int] = []
+        for number in range(0, 50_000, 10):
+            one.append(*[put(f"k{each % 10}", each) for each in range(number, number + 10)])
+            if number % 50 == 40:
+                one.commit(one.log.entries_from(one.machine.applied_index + 1, 1 << 62))
+            if number % 10_000 == 9_990:
+                sizes.append(one.file.stat().st_size)
+                assert Path(f"{one.file}-wal").stat().st_size < 6 * 1024 * 1024
+                assert len(one.log) <= log_retain + 5 * (GATHER_ENTRIES + 1)
+        assert max(sizes) < 2 * 1024 * 1024
+        (rows,) = one.connection.execute("SELECT count(*) FROM log").fetchone()
+        assert rows == len(one.log)
+
+
+def test_a_log_of_large_entries_is_kept_up_to_its_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log keeps as many bytes of entries as it may, and deletes only what exceeds them, so a follower that lags a
+    little finds the rest."""
+    monkeypatch.setattr(log, "LOG_RETAIN_BYTES", 100_000)
+    with rig(tmp_path, log_retain=10_000) as one:
+        for number in range(2 * GATHER_ENTRIES):
+            one.put_many(f"k{number % 10}", 1, "x" * 1000)
+            if number > 100:
+                assert one.log.bytes > 98_000
+        assert one.log.bytes < 102_000, "the state table covers more than that"
+        one.put_many("k", GATHER_ENTRIES, "x" * 1000)
+        one.put_many("k", 1)
+        one.put_many("k", 1)
+        assert 98_000 < one.log.bytes < 102_000
+
+
+def test_compaction_keeps_what_is_still_wanted(tmp_path: Path) -> None:
+    """The log keeps all entries that the state table does not cover yet, and those that a follower needs after a
+    snapshot."""
+    with rig(tmp_path) as one:
+        one.put("k", -1)
+        one.store.wanted_after = {"one": 5, "another": 3}
+        for _ in range(GATHER_ENTRIES):
+            one.put_many("k", 4)
+            assert one.log.start.index <= min(one.store.applied.index, 3)
+        assert [entry.index for entry in one.log.entries_from(4, 1 << 20)][:2] == [4, 5]
+        one.store.wanted_after.clear()
+        for _ in range(GATHER_ENTRIES // 2):
+            one.put_many("k", 4)
+            assert one.log.start.index <= one.store.applied.index
+            (first,) = one.connection.execute("SELECT min(idx) FROM log").fetchone()
+            assert first == one.log.start.index + 1
+        assert one.log.start.index == one.store.applied.index
+
+
+def test_compaction_goes_in_steps(tmp_path: Path) -> None:
+    """One commit deletes a limited number of log entries, however many there are to delete."""
+    with rig(tmp_path, log_retain=10**6) as one:
+        one.put_many("k", COMPACT_STEP + 1000)
+        while one.store.applied.index <= COMPACT_STEP + 500:
+            one.put_many("k", 20)
+        one.store.log_retain = 0
+        start = one.log.start.index
+        while one.log.start.index == start:
+            one.put_many("k", 50)
+        assert one.log.start.index - start <= COMPACT_STEP
+
+
+def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the most recent entries are in memory. Older ones are read from SQLite, and are the same."""
+    monkeypatch.setattr(log, "MEMORY_BYTES", 100_000)
+    with rig(tmp_path, log_retain=10**6) as one:
+        entries = [entry for _ in range(50) for entry in one.put_many("k", 20, "x" * 1000)]
+        held = sum(len(entry.command) + log.OVERHEAD for entry in one.log._memory)
+        unflushed = one.log.last_index - one.store.applied.index
+        assert held <= 100_000 + unflushed * 1200
+        found: list[Entry] = []
+        while len(found) < len(entries):
+            found += one.log.entries_from(len(found) + 1, 50_000)
+        assert found == entries
+        assert one.log.term_at(1) == 1
+        assert sum(len(entry.command) for entry in one.log.entries_from(1, 50_000)) <= 50_000
+
+
+def test_old_entries_are_read_in_small_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node's thread reads at most a few hundred old entries at once, however small they are."""
+    monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
+    with rig(tmp_path, log_retain=10**6) as one:
+        entries = one.put_many("k", 1000)
+        one.put_many("k", 1)  # the others leave memory
+        assert one.log.entries_from(1, 1 << 20) == entries[:256]
+
+
+def test_an_entry_that_waits_for_the_disk_stays_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An entry that is not yet on disk stays in memory, however large it is."""
+    monkeypatch.setattr(log, "MEMORY_BYTES", 1000)
+    with rig(tmp_path) as one:
+        entries = [entry for number in range(20) for entry in one.append(put(f"k{number}", "x" * 1000))]
+        one.log.release_memory(one.log.last_index)
+        assert one.log.entries_from(1, 1 << 62) == entries
+        one.store.commit()
+        assert one.log.entries_from(1, 1 << 62) == entries
+
+
+def test_no_gap_and_no_way_back(tmp_path: Path) -> None:
+    """The log refuses an entry that would leave a gap, and the term never decreases (figure 2, persistent state)."""
+    with rig(tmp_path) as one:
+        one.store.set_vote(2, None)
+        with pytest.raises(AssertionError, match="never goes back"):
+            one.store.set_vote(1, None)
+        with pytest.raises(AssertionError, match="contiguous"):
+            one.log.append([Entry(2, 1, cmd.NO_OP)])
+
+
+# -- snapshots ------------------------------------------------------------------------------------------------------
+
+
+def filled(path: Path) -> Rig:
+    """Return a rig whose state table has 300 keys, and whose log has some more entries."""
+    one = Rig(path)
+    one.perform(*[put(f"k{number}", "v" * (number % 200)) for number in range(300)])
+    one.put_many("k", GATHER_ENTRIES)
+    one.put_many("k", 20)
+    return one
+
+
+def state_of(one: Rig) -> dict[Any, Any]:
+    """Return the content of the state table alone."""
+    machine = StateMachine(DEFAULT_CODEC)
+    one.store.load_into(machine)
+    return {key: (item.value, item.revision, item.position) for key, item in machine.items.items()}
+
+
+def test_a_snapshot_can_be_installed(tmp_path: Path) -> None:
+    """A snapshot contains the state at its index. A node that installs it has that state, even after a crash (figure
+    13)."""
+    one = filled(tmp_path / "from")
+    made = snapshot.create(one.store.uri, tmp_path / "snapshot")
+    assert snapshot.check(made.path) == made
+    assert (made.index, made.term) == (one.store.applied.index, one.store.applied.term)
+    expected = state_of(one)
+    one.close()
+    other = Rig(tmp_path / "to")
+    other.perform(put("old", 1))
+    other.store.set_vote(5, "somebody")
+    other.store.commit()
+    for _ in range(2):  # the second time is harmless
+        other.install(made)
+        assert state_of(other) == expected
+        assert (other.log.start.index, other.log.last_index, len(other.log)) == (made.index, made.index, 0)
+        assert other.log.term_at(made.index) == made.term
+    with after_a_crash(other) as again:
+        assert state_of(again) == expected
+        assert (again.store.term, again.store.voted_for) == (5, "somebody"), "the vote is the node's own"
+        assert again.log.last_index == made.index
+
+
+_INSTALL = """
+import sys
+from pathlib import Path
+from replidict.storage.database import connect
+from replidict.storage.store import Store
+
+def most() -> int:
+    return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+
+file, snapshot = map(Path, sys.argv[1:])
+store = Store(connect(file, "fsync"), file.as_uri(), log_retain=0)
+before = most()
+store.install(snapshot.as_uri() + "?mode=ro")
+print((most() - before) // 1024)
+"""
+
+
+def test_an_install_takes_no_memory_for_what_it_replaces(tmp_path: Path) -> None:
+    """A snapshot is copied from file to file, because a node that already has one dict in memory may have no room for
+    another."""
+    with rig(tmp_path / "n") as made:
+        for number in range(48):
+            made.put(f"k{number}", "x" * 1024 * 1024)
+        made.snapshot(tmp_path / "snapshot")
+    command = [sys.executable, "-c", _INSTALL, str(tmp_path / "n" / FILE_NAME), str(tmp_path / "snapshot")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True)
+    assert int(done.stdout) < 24, "MiB"
+
+
+def test_a_snapshot_sees_one_moment_while_writes_go_on(tmp_path: Path) -> None:
+    """A snapshot taken during writes contains the state at one applied index."""
+    one = filled(tmp_path / "n")
+    states = {one.store.applied.index: state_of(one)}
+
+    def take() -> list[snapshot.Snapshot]:
+        return [snapshot.create(one.store.uri, tmp_path / f"snapshot{number}") for number in range(5)]
+
+    with ThreadPoolExecutor(1) as background:
+        taking = background.submit(take)
+        number = 0
+        while not taking.done() or number < 3 * GATHER_ENTRIES:
+            number += 1
+            one.put(f"k{number % 40}", number)
+            if one.store.applied.index not in states:
+                states[one.store.applied.index] = state_of(one)
+        made = taking.result()
+    one.close()
+    for each in made:
+        with rig(tmp_path / f"to{each.index}") as other:
+            other.store.set_vote(1, None)  # the leader's term comes with the snapshot
+            other.install(each)
+            assert state_of(other) == states[each.index]
+
+
+def test_a_write_waits_for_a_moment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program that reads the file sometimes takes SQLite's write lock. The node's next commit waits for it, and does
+    not fail."""
+    monkeypatch.setattr("replidict.storage.database.BUSY_TIMEOUT", 60.0)
+    with (
+        rig(tmp_path) as node,
+        closing(sqlite3.connect(node.file, isolation_level=None, check_same_thread=False)) as db,
+    ):
+        db.execute("BEGIN IMMEDIATE")
+        releasing = threading.Timer(0.01, db.execute, ["ROLLBACK"])
+        releasing.start()
+        node.put("k", 1)
+        releasing.join()
+        assert node.content() == {"k": 1}

@@ -1,0 +1,246 @@
+"""Tells a write-ahead log with a torn end from a damaged one, and tests the high-water mark.
+
+The rules are those of `storage/database.py` and `storage/high_water_mark.py`.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import struct
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from replidict.machine.commands import NO_OP
+from replidict.protocol.peer_messages import Entry
+from replidict.storage import snapshot
+from replidict.storage.database import check_wal
+from replidict.storage.directory import FILE_NAME
+from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.schema import Vote
+from tests.support.storage import FRAME, WAL, Rig, flip, image, in_memory, put, rig, verdict, written
+
+FLIPS = 100
+MADE_BYTES = 5 * 1024 * 1024
+"""The initial size of the log: enough for `FRAMES` frames of 4,120 bytes, and some more."""
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    with in_memory() as path:
+        yield path
+
+
+@pytest.fixture(scope="module")
+def growing(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, tuple[Any, ...]]]:
+    """Disk images of one node, each taken right after a write was acknowledged. In none of them has the log started
+    over."""
+    path = tmp_path_factory.mktemp("growing")
+    images = []
+    with rig(path / "n") as one:
+        one.put("first", 0)
+        for number in range(6):
+            one.perform(*[put(f"k{number}-{each}", b"x" * 700) for each in range(number * 4 + 1)])
+            images.append((image(path / "n", path / f"image{number}"), one.everything()))
+    return images
+
+
+def torn_ends(before: bytes, after: bytes, rng: random.Random) -> Iterator[bytes]:
+    """What a crash or power cut may leave of a log that was `before` and would have become `after`."""
+    new = after[len(before) :]
+    yield after
+    for length in sorted({*range(0, len(new), 512), *range(0, len(new), FRAME), *range(24, len(new), FRAME)}):
+        yield before + new[:length]
+    for _ in range(20):  # sectors reach the disk in any order; the others have zeros or old data
+        sectors = [new[start : start + 512] for start in range(0, len(new), 512)]
+        yield before + b"".join(
+            rng.choice([each, each, bytes(len(each)), rng.randbytes(len(each))]) for each in sectors
+        )
+
+
+def test_a_torn_end_loses_nothing_acknowledged(growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path) -> None:
+    """If a crash loses what was written after the last sync, or leaves the next transaction half written, in any order
+    of its sectors, this is not taken for damage (rule 1). The node can be opened, and has every acknowledged write, and
+    all or nothing of the next one."""
+    rng, seen = random.Random(7), set()
+    for (one, everything), (following, with_next) in pairwise(growing):
+        before, after = written((one / WAL).read_bytes()), written((following / WAL).read_bytes())
+        assert after.startswith(before) and (one / FILE_NAME).read_bytes() == (following / FILE_NAME).read_bytes()
+        ends = list(torn_ends(before, after, rng))
+        for torn in ends:
+            (tmp_path / WAL).write_bytes(torn)
+            assert check_wal(tmp_path / FILE_NAME) is None, "a torn end is no damage"
+        for torn in [ends[0], *rng.sample(ends, min(len(ends), 12))]:
+            copy = image(one, tmp_path / "n")
+            (copy / WAL).write_bytes(torn + rng.choice([b"", bytes(MADE_BYTES - len(torn))]))
+            assert check_wal(copy / FILE_NAME) is None
+            with rig(copy) as opened:
+                found = opened.everything()
+            assert found in (everything, with_next)
+            seen.add(found == everything)
+    assert seen == {True, False}
+
+
+def test_two_crashes_in_a_row(tmp_path: Path) -> None:
+    """What a first crash left half written is not taken for damage after a second one, because each run begins with an
+    empty log (rule 1)."""
+
+    def lose_first_frame(wal: bytes, following: bytes) -> bytes:
+        end = 32
+        while wal[end : end + FRAME] == following[end : end + FRAME]:
+            end += FRAME
+        return wal[:end] + bytes(FRAME) + following[end + FRAME :]
+
+    path = tmp_path / "n"
+    for size in (100_000, 20_000):
+        with rig(path) as one:
+            one.put("k", size)
+            path, acknowledged, before = image(path, tmp_path / str(size)), one.everything(), one.wal()
+            one.put("lost", b"x" * size)
+            (path / WAL).write_bytes(lose_first_frame(before, one.wal()))
+    assert verdict(path, acknowledged) == "whole"
+
+
+def test_damage_before_the_last_transaction_is_seen(
+    growing: list[tuple[Path, tuple[Any, ...]]], tmp_path: Path
+) -> None:
+    """A flipped bit in the page or the checksum of a frame is detected if two transactions follow (rule 2). A flipped
+    bit in the header always is (rule 3)."""
+    wal, rng = written((growing[-1][0] / WAL).read_bytes()), random.Random(9)
+    ends = [number for number, at in enumerate(range(32, len(wal), FRAME)) if any(wal[at + 4 : at + 8])]  # of commits
+    file = tmp_path / FILE_NAME
+    for _ in range(FLIPS):
+        frame = rng.randrange(ends[-2])
+        (tmp_path / WAL).write_bytes(wal)
+        flip(tmp_path / WAL, 32 + frame * FRAME + rng.choice([*range(4), *range(16, 24), *range(24, FRAME)]), 3)
+        reason = f"{WAL} is damaged in frame {frame + 1}, and transactions that were committed after it can't be read"
+        assert check_wal(file) == reason or frame > ends[-3]
+    (tmp_path / WAL).write_bytes(wal)
+    assert check_wal(file) is None
+    for offset in range(32):
+        (tmp_path / WAL).write_bytes(wal)
+        flip(tmp_path / WAL, offset, 0)
+        assert check_wal(file) == f"the header of {WAL} is damaged"
+
+
+def test_a_log_that_started_over_is_whole(tmp_path: Path) -> None:
+    """Frames that remain from before a checkpoint are not taken for damage (fileformat2, section 4)."""
+    with rig(tmp_path / "n") as one:
+        one.perform(*[put(f"k{each}", b"x" * 900) for each in range(100)])
+        one.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        for number in range(5):
+            one.put("k", number)
+            copy = image(tmp_path / "n", tmp_path / "copy")
+            left_over = (copy / WAL).read_bytes()[len(written((copy / WAL).read_bytes())) :]
+            assert any(left_over)
+            assert check_wal(copy / FILE_NAME) is None
+            assert verdict(copy, one.everything()) == "whole"
+
+
+def test_no_log_or_an_empty_one_is_no_damage(tmp_path: Path) -> None:
+    """A missing write-ahead log is not taken for damage, nor is one that is empty or has only zeros."""
+    assert check_wal(tmp_path / FILE_NAME) is None
+    for length in (0, 1, 31, 33, 5000):
+        (tmp_path / WAL).write_bytes(bytes(length))
+        assert check_wal(tmp_path / FILE_NAME) is None
+    for content in (b"x" + bytes(32), bytes(32) + b"x", bytes(5000) + b"x"):
+        (tmp_path / WAL).write_bytes(content)
+        assert check_wal(tmp_path / FILE_NAME) is not None
+
+
+def test_the_log_has_its_full_size_from_the_start(tmp_path: Path) -> None:
+    """The log is created at its full size, because syncing a file that grows costs more. It passes the check even
+    before anything is written to it."""
+    with rig(tmp_path / "n") as one:
+        made = image(tmp_path / "n", tmp_path / "made")
+        assert not any((made / WAL).read_bytes())
+        assert verdict(made, one.everything()) == "whole"
+        for number in range(1500):
+            one.put(f"k{number}", number)
+        assert (tmp_path / "n" / WAL).stat().st_size == MADE_BYTES
+
+
+# -- the high-water mark --------------------------------------------------------------------------------------------
+
+
+def marked(path: Path, *noted: tuple[int, str | None, int, int]) -> HighWaterMark:
+    with closing(HighWaterMark(path)) as mark:
+        for each in noted:
+            mark.note(Vote(*each[:3]), each[3])
+    return HighWaterMark(path)
+
+
+@pytest.mark.parametrize(
+    ("found", "fine"),
+    [
+        ((3, "a", 1, 10), True),
+        ((3, "a", 1, 11), True),
+        ((4, None, 1, 10), True),
+        ((4, "b", 1, 10), True),
+        ((4, None, 2, 5), True),
+        ((2, "a", 1, 10), False),
+        ((3, None, 1, 10), False),
+        ((3, "b", 1, 10), False),
+        ((3, "a", 1, 9), False),
+        ((4, None, 1, 9), False),
+        ((4, None, 0, 12), False),
+    ],
+)
+def test_the_mark_is_a_lower_bound(tmp_path: Path, found: tuple[int, str | None, int, int], fine: bool) -> None:
+    """A database passes if it has at least the term, the vote and the entries that the mark records (rule 1)."""
+    with closing(marked(tmp_path / "mark", (3, None, 1, 9), (3, "a", 1, 10))) as mark:
+        assert (mark.verify(*found) is None) is fine
+
+
+def test_a_torn_mark_says_what_was_noted_before(tmp_path: Path) -> None:
+    """If the slot that was written last is damaged, the other one counts. If both are, nothing is checked (rule 2)."""
+    marked(tmp_path / "mark", (1, None, 0, 5), (1, None, 0, 6), (1, None, 0, 7)).close()
+    whole = (tmp_path / "mark").read_bytes()
+    last = whole.index(struct.pack("<Q", 3))
+    for offset in range(last, last + 40):
+        torn = bytearray(whole)
+        torn[offset] ^= 0x10
+        (tmp_path / "mark").write_bytes(torn)
+        with closing(HighWaterMark(tmp_path / "mark")) as mark:
+            assert mark.verify(1, None, 0, 6) is None and mark.verify(1, None, 0, 5) is not None
+    for content in (b"", whole[:5], bytes(len(whole)), os.urandom(len(whole))):
+        (tmp_path / "mark").write_bytes(content)
+        with closing(HighWaterMark(tmp_path / "mark")) as mark:
+            assert mark.verify(0, None, 0, 0) is None
+
+
+def test_the_mark_never_says_more_than_what_is_synced(tmp_path: Path) -> None:
+    """At any time, whatever has been truncated, voted or installed, a node's database passes the check against its own
+    mark, even if a power cut leaves an older mark (rule 1)."""
+    rng = random.Random(11)
+    with rig(tmp_path / "source") as source:
+        source.put_many("s", 600)
+        made = snapshot.create(source.store.uri, tmp_path / "snapshot")
+    one = Rig(tmp_path / "n", log_retain=10**6)
+    term, marks = 1, list[bytes]()
+    for number in range(40):
+        match rng.randrange(6):
+            case 0:
+                term += 1
+                one.store.set_vote(term, rng.choice([None, "a", "b"]))
+            case 1 if one.log.last_index > one.machine.applied_index:
+                one.log.truncate(rng.randrange(one.machine.applied_index, one.log.last_index) + 1)
+            case 2 if number > 20 and one.log.start.index < made.index:
+                one.store.commit()
+                one.install(made)
+            case _:
+                one.store.set_vote(max(term, one.store.term), one.store.voted_for if term == one.store.term else None)
+                one.log.append([Entry(one.log.last_index + 1, term, NO_OP)])
+        if rng.random() < 0.5:
+            one.store.commit()
+        copy = image(tmp_path / "n", tmp_path / "copy")
+        marks.append((copy / "mark").read_bytes())
+        (copy / "mark").write_bytes(rng.choice(marks[-5:]))
+        Rig(copy, log_retain=10**6).close()
+    one.close()
+    Rig(tmp_path / "n", log_retain=10**6).close()

@@ -1,0 +1,147 @@
+"""Clusters for tests: several nodes in this process, on free loopback ports.
+
+`REPLIDICT_TEST_MODE=secret` (or `tls`) protects the connections of all clusters, unless a test chooses a mode itself.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from replidict import Options, ReplicatedDict
+from replidict.api.internals import let_attach
+from replidict.node.raft_node import RaftNode
+from replidict.raft.engine import Engine
+from replidict.testing.cluster import free_addresses as free_addresses
+from replidict.testing.cluster import host_of as host_of
+from replidict.transport.tcp_transport import TcpTransport
+from tests.support.wire import SECRET, Certificates
+
+Dict = ReplicatedDict[Any, Any]
+
+
+@lru_cache(1)
+def credentials() -> dict[str, Any]:
+    """Return the arguments that protect a cluster as `REPLIDICT_TEST_MODE` says."""
+    mode = os.environ.get("REPLIDICT_TEST_MODE", "plain")
+    if mode == "tls":
+        folder = TemporaryDirectory()
+        atexit.register(folder.cleanup)
+        return {"tls": Certificates(Path(folder.name)).good}
+    assert mode in ("plain", "secret"), f"REPLIDICT_TEST_MODE={mode}"
+    return {"secret": SECRET} if mode == "secret" else {}
+
+
+@contextmanager
+def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
+    """Open a single node without a network. If the kind is "attached", yield a second dict that is attached to the
+    node, as one in another process would be."""
+    if sys.platform == "win32" and kind == "attached":
+        pytest.skip("processes can't share a dict")
+    with ExitStack() as opened:
+        d = opened.enter_context(ReplicatedDict[Any, Any](path, **arguments))
+        if kind == "attached":
+            let_attach(d)
+            d = opened.enter_context(ReplicatedDict[Any, Any](path, share=True, **arguments))
+        yield d
+
+
+def node_of(d: Dict) -> RaftNode:
+    return host_of(d).node
+
+
+def wire_of(node: Dict) -> TcpTransport:
+    wire = host_of(node).node.engine.transport
+    assert isinstance(wire, TcpTransport)
+    return wire
+
+
+STEADY = Options(election_timeout=3.0)
+"""Options for tests that expect no election. With these, a pause of a busy machine doesn't cause one."""
+
+
+def open_member(root: Path, addresses: list[str], number: int, **arguments: Any) -> Dict:
+    """Open node `number` of a cluster that all these addresses found."""
+    address = addresses[number]
+    peers = [each for each in addresses if each != address]
+    if not {"secret", "tls", "insecure"} & arguments.keys():
+        arguments |= credentials()
+    return ReplicatedDict(root / f"n{number}", address=address, peers=peers, **arguments)
+
+
+@contextmanager
+def cluster(root: Path, count: int = 3, **arguments: Any) -> Iterator[list[Dict]]:
+    """Open `count` nodes, wait until they are ready, and close them at the end."""
+    addresses = free_addresses(count)
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(open_member(root, addresses, number, **arguments)) for number in range(count)]
+        for node in nodes:
+            assert node.wait_ready(30)
+        yield nodes
+
+
+def wait_until(condition: Callable[[], bool], what: str, timeout: float = 120.0) -> None:
+    """Wait until a condition is true. If it takes too long, the test fails, and the message says `what` it waited
+    for."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert time.monotonic() < deadline, f"waited {timeout:g} s in vain until {what}"
+        time.sleep(0.005)
+
+
+@contextmanager
+def no_descriptor_left() -> Iterator[None]:
+    """Use up the file descriptors of this process, so that it can open nothing during the `with` block."""
+    import resource  # not available on Windows
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    highest = max(map(int, os.listdir("/proc/self/fd")))
+    taken = []
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, hard))
+    try:
+        while True:
+            try:
+                taken.append(os.dup(0))
+            except OSError:
+                break
+        yield
+    finally:
+        for descriptor in taken:
+            os.close(descriptor)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def leader_of(nodes: list[Dict]) -> Dict:
+    """Wait until all nodes agree on a leader, and return it."""
+    found: list[Dict] = []
+
+    def agreed() -> bool:
+        found[:] = [node for node in nodes if node.status().is_leader]
+        return len(found) == 1 and {node.status().leader for node in nodes} == {found[0].status().address}
+
+    wait_until(agreed, "all nodes agree on a leader")
+    return found[0]
+
+
+def wait_for_leader(nodes: Iterable[Dict], seconds: float = 600.0) -> None:
+    """Set the election timeout of running nodes to `seconds`, so that only the test causes elections, and never a slow
+    machine."""
+    for node in nodes:
+        raft_node = node_of(node)
+
+        def change(engine: Engine = raft_node.engine) -> None:
+            engine.state.options = replace(engine.state.options, election_timeout=seconds)
+            engine.elections._restart_timer()
+
+        raft_node.call(change).result()

@@ -1,0 +1,112 @@
+"""Runs `replidict serve` and curl as processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.clusters import wait_until
+
+ROOT = Path(__file__).parents[2]
+COMMAND = str(Path(sys.executable).with_name("replidict"))
+"""The installed command."""
+
+
+class Serve:
+    """A node: a command that can be started repeatedly, in a directory, with its log in a file."""
+
+    def __init__(self, root: Path, name: str, *arguments: str, environment: dict[str, str] | None = None) -> None:
+        self.name = name
+        self._root = root
+        self._command = [COMMAND, "serve", "--id", name, *arguments]
+        self._environment = environment or {}
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def log(self) -> str:
+        """What it has logged, in all its runs."""
+        return (self._root / f"{self.name}.log").read_text()
+
+    def start(self) -> None:
+        """Start the command, and wait until it serves HTTP."""
+        with (self._root / f"{self.name}.log").open("ab") as log:
+            starts = self.log.count("HTTP on ")
+            self._process = subprocess.Popen(
+                self._command, cwd=self._root, stdout=log, stderr=log, env=environment(self._environment)
+            )
+        wait_until(lambda: self.log.count("HTTP on ") > starts or not self.alive, f"{self.name} serves", 60)
+        assert self.alive, self.log
+
+    @property
+    def alive(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
+    def end(self, number: signal.Signals) -> int:
+        """Send a signal, and wait until the process has ended. Returns its exit status."""
+        assert self._process is not None
+        self._process.send_signal(number)
+        return self.ended()
+
+    def ended(self) -> int:
+        """Wait until the process has exited by itself. Returns its exit status."""
+        assert self._process is not None
+        exit_status = self._process.wait(60)
+        self._process = None
+        return exit_status
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait(60)
+
+
+def environment(more: dict[str, str]) -> dict[str, str]:
+    """Return the environment variables without those of replidict, plus `more`."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("REPLIDICT_")}
+    return kept | {"PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error"} | more
+
+
+def run(*arguments: str, cwd: Path = ROOT, variables: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    """Run `replidict` with these arguments and environment variables, and capture its output."""
+    env = environment(variables or {})
+    return subprocess.run([COMMAND, *arguments], cwd=cwd, env=env, capture_output=True, text=True, timeout=60)
+
+
+def curl(*arguments: str) -> str:
+    """Run curl. Returns its output."""
+    done = subprocess.run(["curl", "-sS", *arguments], capture_output=True, text=True, timeout=120, check=False)
+    return done.stdout + done.stderr
+
+
+def code(*arguments: str) -> int:
+    """Return the status of the HTTP response that curl gets, or 0 if there is none."""
+    return int(curl("-o", os.devnull, "-w", "%{http_code}", *arguments)[:3])  # curl may print an error after it
+
+
+def status(url: str) -> dict[str, object]:
+    """Return a node's `/status`, or an empty dict if it does not answer."""
+    try:
+        return dict(json.loads(curl(f"{url}/status")))
+    except ValueError:
+        return {}
+
+
+@contextmanager
+def all_closed(nodes: list[Serve]) -> Iterator[None]:
+    """Kill these nodes at the end."""
+    try:
+        yield
+    finally:
+        for node in nodes:
+            node.close()

@@ -1,0 +1,229 @@
+"""Unauthenticated connections get nothing, don't disturb the members, and cause few log lines."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+import pytest
+from pysyncobj.node import Node
+
+from replidict.protocol.peer_messages import MembersAre, Propose, encode
+from replidict.security import Mode
+from replidict.transport import admission
+from replidict.transport.admission import UNAUTHENTICATED_MAX, unauthenticated
+from replidict.transport.dialing import LINES_PER_PEER
+from replidict.transport.framing import WireError, frame
+from replidict.transport.handshake import Refused
+from tests.support.wire import output_of
+from tests.support.wire_nets import (
+    Net,
+    RawPeer,
+    Stranger,
+    addresses,
+    closed,
+    handshake_of,
+    held_back,
+    serves,
+    session_for,
+    warnings,
+    with_a_raw_peer,
+)
+
+# -- refused connections ----------------------------------------------------------------------------------------------
+
+
+def test_many_names_are_one_line(net: Net, caplog: pytest.LogCaptureFixture) -> None:
+    """A caller that claims one invented address after another causes one log line, not one for each address."""
+    host = net.mesh(2, "secret")[0]
+    caplog.clear()
+    with Stranger(host) as stranger:
+        for port in range(40000, 40020):
+            stranger.call().sendall(handshake_of(net, host, f"127.0.0.1:{port}", "secret"))
+            net.pass_time(0.05)
+        net.run(lambda: len(host.wire._connections) == 1, seconds=3.0)
+    assert len(warnings(caplog, host)) == 1
+
+
+def test_a_slow_handshake(net: Net) -> None:
+    """A handshake that arrives byte by byte, without a pause, is cut off after two seconds."""
+    hosts = net.mesh(3, "secret")
+    said = handshake_of(net, hosts[0], "127.0.0.1:40000", "secret")
+    with Stranger(hosts[0]) as stranger:
+        sock = stranger.call()
+        start = net.now
+        for byte in said[:-1]:
+            if closed(sock):
+                break
+            sock.send(bytes([byte]))
+            net.pass_time(0.05)
+        assert 1.9 < net.now - start < 2.2
+        serves(net, hosts)
+        assert all(len(host.events) == 2 for host in hosts)
+
+
+# -- floods -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mode", "source", "silent", "slowness"),
+    [
+        pytest.param("secret", "127.0.0.2", False, 50, id="from another host"),
+        pytest.param("tls", "127.0.0.1", True, 20, id="from its own, silent"),
+        pytest.param("secret", "127.0.0.1", False, 4, id="from its own, in its name"),
+    ],
+)
+def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: bool, slowness: int) -> None:
+    """Eight connections per millisecond are more than a node keeps. A member still gets in, even if it polls its
+    sockets only every few milliseconds. If the flood comes from another host, the member gets in within a second."""
+    host, returning = net.mesh(2, mode)
+    held_back(host)  # or the returning node would get in when this one connects to it
+    net.stop(returning)
+    net.run(lambda: not host.up)
+    said = b"" if silent else handshake_of(net, host, returning.address, mode)
+    with Stranger(host) as stranger:
+
+        def flood() -> None:
+            for _ in range(8):
+                stranger.call(said, source)
+            for sock in stranger.sockets[:-200]:
+                sock.close()
+            del stranger.sockets[:-200]
+            net.round()
+
+        while len(unauthenticated(host.wire._connections.values())) < UNAUTHENTICATED_MAX:
+            flood()
+        again = net.host(returning.address, [host.address], mode)
+        net.hosts.remove(again)
+        start = net.now
+        while not host.up:
+            assert net.now < start + 60, "it is kept out"
+            for _ in range(slowness):
+                flood()
+            again.poller.poll(0)
+            again.wire.tick(net.now)
+        assert len(unauthenticated(host.wire._connections.values())) <= UNAUTHENTICATED_MAX
+        assert source == "127.0.0.1" or net.now < start + 1.0
+
+
+def test_hosts_of_ipv6_are_networks() -> None:
+    """All IPv6 addresses of a 64-bit network count as one host. Each IPv4 address is a host of its own."""
+    hosts = [
+        admission._host(remote)
+        for remote in ("2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "fe80::1%eth0", "10.0.0.1", "10.0.0.2")
+    ]
+    assert hosts[0] == hosts[1] and len(set(hosts)) == 5
+    assert admission._host("::ffff:10.0.0.1") == "10.0.0.1"
+
+
+def test_a_member_that_comes_and_goes(net: Net, caplog: pytest.LogCaptureFixture) -> None:
+    """A member that connects and disconnects again and again causes a few log lines, and then only a count."""
+    caplog.set_level(logging.INFO)
+    hosts, address = with_a_raw_peer(net, "secret")
+    net.pass_time(61)
+    caplog.clear()
+    with Stranger(hosts[0]) as stranger:
+        for _ in range(30):
+            peer = RawPeer(net, stranger, hosts[0], address, "secret")
+            net.run(lambda: address in hosts[0].up)
+            peer.sock.close()
+            net.run(lambda: address not in hosts[0].up)
+        assert 1 < len(caplog.records) <= 2 * LINES_PER_PEER
+        net.pass_time(61)
+        assert f"more like that about {address} within a minute" in caplog.text
+        serves(net, hosts)
+
+
+# -- nodes that are not members ---------------------------------------------------------------------------------------
+
+
+FAREWELL = MembersAre(7, 12, ["127.0.0.1:1"], [], {}, [])
+
+
+@pytest.mark.parametrize("rank", [0, 2], ids=["less than the others", "greater"])
+def test_a_removed_node_is_sent_the_members(net: Net, rank: int, caplog: pytest.LogCaptureFixture) -> None:
+    """When a removed node connects to members, they tell it who the members are. Their engines hear nothing of it, and
+    each member logs one line for all its attempts."""
+    peers = addresses(3)
+    mesh = [net.host(p, peers, farewell=lambda: FAREWELL) for p in peers if p != peers[rank]]
+    for host in mesh:
+        host.wire.dropNode(Node(peers[rank]))
+    net.run(lambda: all(host.up for host in mesh))
+    caplog.clear()
+    gone = net.host(peers[rank], peers)
+    gone.on_connected = lambda node: gone.send(node.id, Propose(1, b"not to be heard"))
+    net.run(lambda: all(gone.messages_of(host) for host in mesh))
+    net.pass_time(5)
+    assert all(message == FAREWELL for _, message in gone.heard)
+    assert all(host.heard == [] and len(host.events) == 1 for host in mesh)
+    assert all(len(warnings(caplog, host)) == 1 for host in mesh) and "no member" in caplog.text
+    assert warnings(caplog, gone) == []
+    serves(net, mesh)
+    net.stop(gone)
+    net.run(lambda: all(len(host.wire._connections) == 1 for host in mesh), seconds=3.0)
+
+
+def test_a_non_member_may_only_list_the_members(net: Net) -> None:
+    """If a caller is not a member, its first message is read only if it lists the members: the called node may have
+    been away while all members that it knew were replaced. Nothing else from this caller is read."""
+    low, high = addresses(2)
+    called = net.host(low, [], farewell=lambda: FAREWELL)
+    caller = net.host(high, [low])
+    caller.on_connected = lambda node: [caller.send(low, word) for word in (FAREWELL, Propose(1, b"no"), FAREWELL)]
+    net.run(lambda: bool(called.members) and bool(caller.heard))
+    net.pass_time(0.1)
+    assert called.members == [FAREWELL]
+    assert called.heard == [] and called.events == []
+
+
+@pytest.mark.parametrize("who", ["a stranger", "a client", "a node"])
+def test_only_a_node_can_report_an_identity_conflict(net: Net, who: str, caplog: pytest.LogCaptureFixture) -> None:
+    """A caller may say that this node has taken the place of another one. The node believes this only if the caller is
+    an authenticated node of the cluster, which need not be a known member."""
+    low, high = addresses(2)
+    host = net.host(low, [], farewell=lambda: FAREWELL)
+    session = session_for(net, host, "" if who == "a client" else high, "secret")
+    lie = frame(encode(Refused("identity", "another was here")))
+    if who == "a stranger":
+        session._send_proof = lambda: session.output.append(lie)  # type: ignore[method-assign]
+    else:
+        session._check_proof = lambda proof: session._refuse("identity", "another was here")  # type: ignore[method-assign]
+    with Stranger(host) as stranger:
+        sock = stranger.call()
+
+        def refused() -> bool:
+            if output := output_of(session):
+                sock.send(output)
+            with suppress(BlockingIOError, WireError):
+                assert not list(session.receive(sock.recv(65536))), "it is not let in"
+            return "another was here" in caplog.text
+
+        net.run(refused)
+    assert host.denied == ([high] if who == "a node" else [])
+
+
+def test_a_non_member_is_soon_disconnected(net: Net) -> None:
+    """A connection to a node that is not a member ends within seconds, whatever that node does, and the engine hears
+    nothing of it."""
+    host = net.host(addresses(1)[0], [], "plain", farewell=lambda: FAREWELL)
+    with Stranger(host) as stranger:
+        peer = RawPeer(net, stranger, host, "127.0.0.1:40000", "plain")
+        net.run(lambda: host.wire._connections)
+        start = net.now
+        while not closed(peer.sock):
+            peer.say(encode(Propose(1, b"x")))
+            net.pass_time(0.05)
+            assert net.now < start + 3
+        assert net.now > start + 1 and host.heard == [] and host.events == []
+
+
+def test_dropped_while_it_is_let_in(net: Net) -> None:
+    """A node that is removed from the members during its handshake is not let in."""
+    peers = addresses(2)
+
+    def drop(address: str, node_id: str) -> None:
+        one.wire.dropNode(Node(address))
+
+    one, two = net.host(peers[0], peers, admit=drop), net.host(peers[1], peers)
+    net.run(lambda: two.events == [("+", one.address), ("-", one.address)])
+    assert one.events == []

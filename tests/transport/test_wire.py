@@ -1,0 +1,576 @@
+"""The handshake and the frames, with two ends over a fake link: who gets in, and what happens if the bytes are
+changed."""
+
+from __future__ import annotations
+
+import datetime
+import random
+import re
+import ssl
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any, cast
+
+import msgspec
+import pytest
+import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtensionOID
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from replidict.protocol import client_messages, peer_messages
+from replidict.protocol.peer_messages import AppendEntries, Entry, Message, Propose, TimeoutNow
+from replidict.security import TLS, Mode, Security, security_for
+from replidict.transport.framing import TAG_BYTES, FrameReader, WireError, frame, hkdf
+from replidict.transport.handshake import (
+    CLOSE,
+    OPENED,
+    PING,
+    Hello,
+    NodeIdentity,
+    Proof,
+    Refused,
+    SessionState,
+    WireSession,
+)
+from replidict.version import THIS, Release
+from tests.support.wire import MODES, SECRET, Certificates, output_of
+
+HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
+MAX_FRAME = 1 << 20
+PLAIN, WITH_SECRET = security_for(LOW, None, None, False), security_for(LOW, None, SECRET, False)
+SAID: list[Message] = [
+    TimeoutNow(3),
+    AppendEntries(3, 1, 1, 1, [Entry(2, 3, b"x" * 300), Entry(3, 3, b"")]),
+    Propose(3, bytes(range(256)) * 300),
+    TimeoutNow(4),
+]
+slow = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+
+
+def never(*said: object) -> Any:
+    raise AssertionError("this must not be called")
+
+
+class End:
+    """One end of the link, and what it has received."""
+
+    def __init__(
+        self,
+        address: str,
+        security: Security,
+        *,
+        called: str | None = None,
+        cluster: str = "c1",
+        node_id: str | None = None,
+        refusal: tuple[str, str] | None = None,
+        farewell: Callable[[], Message | None] = lambda: None,
+        meet: Callable[[str, Release], str | None] = lambda address, release: None,
+    ) -> None:
+        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old."""
+        self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
+
+        def admit(hello: Hello) -> tuple[str, str] | None:
+            self.admitted.append((hello.address, hello.node_id))
+            too_old = meet(hello.address, hello.release)
+            return refusal if too_old is None else ("version", too_old)
+
+        me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
+        key = security.stretch(cluster) if cluster else b""
+        self.session = WireSession(
+            me, security, key, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell
+        )
+        self.opened = 0
+        self.heard: list[Any] = []
+        self.error: WireError | None = None
+        self.sent = bytearray()  # everything that it has sent
+        self.session.start()
+
+    def take(self) -> bytes:
+        """Return what it has to send now."""
+        out = output_of(self.session)
+        self.sent += out
+        return out
+
+    def say(self, message: Any) -> bytes:
+        framed = frame(peer_messages.encode(message), self.session.tag_bytes)
+        out = bytes(self.session.encrypt(self.session.seal(framed)))
+        self.sent += out
+        return out
+
+    def receive(self, data: bytes) -> None:
+        """Pass data to the session. It may raise only `WireError`, and nothing after that."""
+        try:
+            for event in self.session.receive(data):
+                if event is OPENED:
+                    self.opened += 1
+                else:
+                    assert self.opened and not self.error
+                    self.heard.append(event)
+        except WireError as error:
+            assert self.error is None
+            self.error = error
+
+    @property
+    def code(self) -> str | None:
+        return self.error.code if self.error else None
+
+
+def chunks(data: bytes, cut: random.Random | None) -> Iterator[bytes]:
+    while data:
+        size = len(data) if cut is None else cut.choice((1, 2, 3, 5, 17, 400, 5000))
+        yield data[:size]
+        data = data[size:]
+
+
+def link(one: End, two: End, cut: random.Random | None = None) -> None:
+    """Carry bytes until neither end has any to send."""
+    busy = True
+    while busy:
+        busy = False
+        for sender, receiver in ((one, two), (two, one)):
+            for chunk in chunks(sender.take(), cut):
+                busy = True
+                receiver.receive(chunk)
+
+
+def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
+    """Return a caller and a called end that have accepted each other."""
+    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
+    link(caller, called, cut)
+    assert (caller.opened, called.opened) == (1, 1), (caller.error, called.error)
+    return caller, called
+
+
+# -- frames -----------------------------------------------------------------------------------------------------------
+
+
+@given(st.lists(st.binary(min_size=1, max_size=300), max_size=20), st.integers(0, 2**32))
+def test_frames_come_out_as_they_went_in(bodies: list[bytes], seed: int) -> None:
+    """However a stream of frames is chunked, the same bodies come out in order."""
+    reader, stream = FrameReader(300), b"".join(map(frame, bodies))
+    assert [bytes(body) for chunk in chunks(stream, random.Random(seed)) for body in reader.cut(chunk)] == bodies
+
+
+@pytest.mark.parametrize("claimed", [0, 301, 4 * 1024**3 - 1])
+def test_length_is_checked_before_anything_is_kept(claimed: int) -> None:
+    """A frame that claims to be too long, or empty, is refused by its length alone."""
+    with pytest.raises(WireError, match=str(claimed)):
+        list(FrameReader(300).cut(claimed.to_bytes(4, "big")))
+
+
+def test_frames_behind_a_bad_one_do_not_hide_those_before() -> None:
+    """Complete frames before a bad one are delivered, and then the error is raised."""
+    caller, called = pair(PLAIN)
+    called.receive(caller.say(SAID[0]) + b"\xff\xff\xff\xff")
+    assert (called.heard, called.code) == (SAID[:1], "protocol")
+
+
+def test_strangers_get_4_kib() -> None:
+    """Until the handshake is complete, a frame may have at most 4 KiB."""
+    stranger = End(LOW, PLAIN)
+    stranger.receive((4097).to_bytes(4, "big"))
+    assert stranger.code == "protocol"
+
+
+def test_hkdf_is_rfc_5869() -> None:
+    """Keys are derived as in RFC 5869 (the first 32 bytes of its test cases 1 and 3)."""
+    okm = hkdf(b"\x0b" * 22, bytes(range(13)), bytes(range(0xF0, 0xFA)))
+    assert okm.hex() == "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf"
+    okm = hkdf(b"\x0b" * 22, b"", b"")
+    assert okm.hex() == "8da4e775a563c18f715f802a063c5a31b8a11f5c5ee1879ec3454e5f3c738d2d"
+
+
+# -- the handshake ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", MODES)
+@given(seed=st.integers(0, 2**32))
+@slow
+def test_both_sides_open_and_receive_everything(mode: Mode, certificates: Certificates, seed: int) -> None:
+    """In every mode, and however the bytes are chunked, both sides open once and receive all messages in order."""
+    cut = random.Random(seed)
+    caller, called = pair(certificates.security(mode), cut)
+    for message in SAID:
+        for chunk in chunks(caller.say(message), cut):
+            called.receive(chunk)
+        for chunk in chunks(called.say(message), cut):
+            caller.receive(chunk)
+    assert caller.heard == called.heard == SAID
+    assert caller.session.peer is not None and caller.session.peer.node_id == f"id of {LOW}"
+    assert called.admitted == [(HIGH, f"id of {HIGH}")] and caller.admitted == [(LOW, f"id of {LOW}")]
+
+
+def refused(caller: End, called: End, code: str) -> str:
+    """Check that neither side opens and both know why. Returns the error text."""
+    link(caller, called)
+    assert (caller.opened, called.opened) == (0, 0)
+    assert (caller.code, called.code) == (code, code)
+    assert caller.error is not None and called.error is not None
+    assert caller.error.by_peer != called.error.by_peer
+    assert caller.error.text == called.error.text
+    return caller.error.text
+
+
+STRICT = {"refusal": ("member", "no member"), "farewell": never}
+"""An end that has no members, and must not get as far as listing them."""
+
+# The code and the text of the refusal, and what is unusual about the caller and about the called side.
+REFUSED: dict[str, tuple[str, str, dict[str, Any], dict[str, Any]]] = {
+    "a node of another cluster": ("cluster", f"{HIGH} belongs to another cluster .*peers=", {"cluster": "c2"}, STRICT),
+    "the called side's address, or an echo": ("address", "two nodes go by", {"address": LOW, "called": HIGH}, {}),
+    "another node than was called": ("address", "calls itself 127.0.0.1:7000", {}, {"address": "127.0.0.1:7000"}),
+    "an invalid address": ("address", "bad address", {"address": "x" * 290}, {}),
+    "not a member": ("member", "^may not$", {}, {"refusal": ("member", "may not")}),
+    "a caller that was wiped": ("identity", "^wiped$", {}, {"refusal": ("identity", "wiped")}),
+    "a called side that was wiped": ("identity", "^wiped$", {"refusal": ("identity", "wiped")}, {}),
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("who", REFUSED)
+def test_an_unexpected_node_is_refused(mode: Mode, who: str, certificates: Certificates) -> None:
+    """If one side is not the node that the other one expects, neither side opens, and both know why."""
+    code, text, caller, called = REFUSED[who]
+    one: dict[str, Any] = {"address": HIGH, "called": LOW, **caller}
+    two: dict[str, Any] = {"address": LOW, **called}
+    security = certificates.security(mode)
+    assert re.search(text, refused(End(security=security, **one), End(security=security, **two), code))
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_another_version_is_refused(mode: Mode, certificates: Certificates) -> None:
+    """A node with another protocol version is refused, even if only the first two fields of its message can be read."""
+    caller = End(HIGH, certificates.security(mode), called=LOW)
+    caller.session._hello = msgspec.msgpack.encode([1, "replidict", 2, {"all": "new"}])
+    if mode != "tls":
+        caller.session.output[:] = [frame(caller.session._hello)]
+    text = refused(caller, End(LOW, certificates.security(mode)), "version")
+    assert "version 1" in text and "2" in text and "release" in text
+
+
+@pytest.mark.parametrize("ours", MODES)
+@pytest.mark.parametrize("theirs", MODES)
+def test_modes_must_agree(ours: Mode, theirs: Mode, certificates: Certificates) -> None:
+    """A node or a client in another security mode is refused, and both sides say what to do."""
+    for caller in (End(HIGH, certificates.security(ours), called=LOW), client_end(certificates.security(ours))):
+        called = End(LOW, certificates.security(theirs))
+        link(caller, called)
+        assert caller.opened == called.opened == (ours == theirs)
+        if ours != theirs:
+            assert (caller.code, called.code) == ("mode", "mode")
+            assert "the same tls= or secret=" in str(caller.error) and "the same tls= or secret=" in str(called.error)
+
+
+@pytest.mark.parametrize("how", [{}, STRICT], ids=["a member", "not a member"])
+def test_wrong_secret_is_refused_before_members_are_checked(how: dict[str, Any]) -> None:
+    """A peer or a client with another secret is refused, whatever it claims to be, and learns nothing about the
+    members."""
+    theirs = security_for(LOW, None, SECRET + "!", False)
+    for caller in (End(HIGH, theirs, called=LOW), client_end(theirs)):
+        called = End(LOW, WITH_SECRET, **how)
+        assert "the same secret=" in refused(caller, called, "secret")
+        assert caller.admitted == called.admitted == []
+        assert SECRET.encode() not in caller.sent + called.sent
+
+
+@pytest.mark.parametrize("own", [False, True], ids=["no proof", "the caller's own proof"])
+def test_the_called_side_must_prove_itself_too(own: bool) -> None:
+    """A caller accepts neither an answer without a proof, nor its own proof sent back."""
+    caller = End(HIGH, WITH_SECRET, called=LOW)
+    caller.take()
+    caller.receive(frame(peer_messages.encode(Hello("replidict", 1, "secret", "c1", "x", LOW, bytes(32), *THIS))))
+    proof = caller.take()
+    caller.receive(proof if own else frame(peer_messages.encode(Proof(b""))))
+    assert (caller.code, caller.opened, caller.admitted) == ("secret", 0, [])
+
+
+def test_the_handshake_must_end_in_a_sealed_ping() -> None:
+    """The called side opens only when it receives a sealed ping."""
+    caller, called = End(HIGH, WITH_SECRET, called=LOW), End(LOW, WITH_SECRET)
+    called.receive(caller.take())
+    caller.receive(called.take())
+    called.receive(caller.take())
+    called.receive(frame(PING + bytes(TAG_BYTES)))
+    assert (called.code, called.opened) == ("tag", 0)
+
+
+def certified(certificates: Certificates, name: str, *hosts: str, expired: bool = False) -> Security:
+    return security_for(LOW, certificates.issue(name, *hosts, expired=expired), None, False)
+
+
+def between(who: str, bad: Security, good: Security) -> tuple[End, End]:
+    """Return a caller and a called end, one of which has the bad certificate."""
+    caller, called = (bad if who == each else good for each in ("caller", "called"))
+    return End(HIGH, caller, called=LOW), End(LOW, called)
+
+
+@pytest.mark.parametrize("who", ["caller", "called"])
+def test_certificate_must_be_for_the_address(who: str, certificates: Certificates) -> None:
+    """Each side checks that the other's certificate names the host of its address."""
+    bad = certified(certificates, "elsewhere", "10.0.0.9")
+    assert "names neither 127.0.0.1" in refused(*between(who, bad, certificates.security("tls")), "name")
+
+
+@pytest.mark.parametrize("who", ["caller", "called"])
+def test_certificate_with_undecodable_names(who: str, certificates: Certificates) -> None:
+    """A certificate whose names can't be decoded is refused like one for another host, even if the cluster's authority
+    has signed it."""
+    authority = x509.load_pem_x509_certificate(certificates.authority.cert_pem.bytes())
+    signing = serialization.load_pem_private_key(certificates.authority.private_key_pem.bytes(), None)
+    names = b"\x30\x04\x82\x02\xff\xfe"  # one DNS name
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
+    issued = (
+        x509.CertificateBuilder()
+        .subject_name(x509.Name([]))
+        .issuer_name(authority.subject)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - datetime.timedelta(days=1))
+        .not_valid_after(now + datetime.timedelta(days=1))
+        .add_extension(x509.UnrecognizedExtension(ExtensionOID.SUBJECT_ALTERNATIVE_NAME, names), False)
+        .sign(cast(ec.EllipticCurvePrivateKey, signing), hashes.SHA256())
+    )
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    path = certificates.folder / "no text.pem"
+    path.write_bytes(key.private_bytes(*form) + issued.public_bytes(serialization.Encoding.PEM))
+    bad = security_for(LOW, TLS(cert=path, key=path, ca=certificates.ca), None, False)
+    assert "can't be read" in refused(*between(who, bad, certificates.security("tls")), "name")
+
+
+def test_certificate_may_be_for_a_listed_name(certificates: Certificates) -> None:
+    """A certificate for one of `TLS.names` is valid for any member."""
+    tls = replace(certificates.issue("listed", "replidict.example"), names=("replidict.example",))
+    pair(security_for(LOW, tls, None, False))
+
+
+def test_an_intermediate_authority(certificates: Certificates) -> None:
+    """If nodes are given only the intermediate authority that signed their certificates, they accept each other, but no
+    certificate of another authority under the same root."""
+    root = trustme.CA()
+    signer, other = root.create_child_ca(), root.create_child_ca()
+    ca = certificates.write("signer.pem", signer.cert_pem)
+    mine, foreign = (
+        security_for(LOW, replace(certificates.issue(name, "127.0.0.1", by=by), ca=ca), None, False)
+        for name, by in (("mine", signer), ("foreign", other))
+    )
+    pair(mine)
+    caller, called = between("caller", foreign, mine)
+    link(caller, called)
+    assert (called.opened, called.code) == (0, "certificate")
+
+
+@pytest.mark.parametrize(
+    ("who", "what"),
+    [
+        *((who, what) for who in ("caller", "called") for what in ("another authority", "expired")),
+        ("caller", "none"),
+        ("caller", "TLS 1.2"),
+    ],
+)
+def test_bad_certificates(who: str, what: str, certificates: Certificates) -> None:
+    """With a certificate from another authority, an expired one or none, or without TLS 1.3, neither side opens, and
+    one of them says why."""
+    bad = security_for(LOW, certificates.good, None, False)
+    if what == "another authority":
+        bad = security_for(LOW, certificates.issue("other", "127.0.0.1", by=trustme.CA()), None, False)
+        reason = "self-signed certificate|unable to get local issuer"
+    elif what == "expired":
+        bad, reason = certified(certificates, "expired", "127.0.0.1", expired=True), "expired"
+    elif what == "TLS 1.2":
+        assert bad.client is not None
+        bad.client.minimum_version = bad.client.maximum_version = ssl.TLSVersion.TLSv1_2
+        reason = "UNSUPPORTED_PROTOCOL"
+    else:
+        bad.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        bad.client.check_hostname = False
+        bad.client.load_verify_locations(certificates.ca)
+        reason = "PEER_DID_NOT_RETURN_A_CERTIFICATE"
+    caller, called = between(who, bad, certificates.security("tls"))
+    link(caller, called)
+    assert (caller.opened, called.opened) == (0, 0)
+    assert caller.error is not None and called.error is not None
+    assert re.search(reason, (called if who == "caller" else caller).error.text)  # type: ignore[union-attr]
+
+
+# -- clients -----------------------------------------------------------------------------------------------------------
+
+
+def client_end(security: Security, node_id: str = "") -> End:
+    """Return the client's end of the link."""
+    return End("", security, called=LOW, cluster="", node_id=node_id, meet=never)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_clients_ask_and_are_answered(mode: Mode, certificates: Certificates) -> None:
+    """In every mode, a client that does not know the cluster id can authenticate, send a request and get the answer."""
+    client, called = client_end(certificates.security(mode)), End(LOW, certificates.security(mode))
+    link(client, called)
+    assert (client.opened, called.opened, called.admitted) == (1, 1, []), (client.error, called.error)
+    assert called.session.is_client and client.session.is_client
+    request, answer = client_messages.SetRequest(1, 2.5, b"key", b"x" * 10_000), client_messages.RevisionAnswer(1, 7)
+    called.receive(client.say(request))
+    client.receive(called.say(answer))
+    assert (called.heard, client.heard) == ([request], [answer])
+
+
+def test_clients_and_members_have_messages_of_their_own() -> None:
+    """A client's request from a member closes the connection, and so does a member's message to a client. A member's
+    message from a client is understood as a request, if at all."""
+    caller, called = pair(PLAIN)
+    called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
+    assert (called.code, called.heard) == ("protocol", [])
+    for message in (*SAID, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
+        client, called = client_end(PLAIN), End(LOW, PLAIN)
+        link(client, called)
+        called.receive(client.say(message))
+        assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
+    client.receive(called.say(SAID[1]))
+    assert (client.code, client.heard) == ("protocol", [])
+
+
+def test_clients_need_no_name(certificates: Certificates) -> None:
+    """A client's certificate may be for any name, but the node's must be for its address."""
+    good, of_a_person = certificates.security("tls"), certified(certificates, "person", "ann.example")
+    client, called = client_end(of_a_person), End(LOW, good)
+    link(client, called)
+    assert (client.opened, called.opened) == (1, 1)
+    assert "names neither 127.0.0.1" in refused(client_end(good), End(LOW, of_a_person), "name")
+
+
+def test_half_a_client_is_refused() -> None:
+    """A caller with a node id but no address is refused, and a client refuses its own messages if they are sent
+    back."""
+    refused(client_end(PLAIN, node_id="n"), End(LOW, PLAIN), "address")
+    client = client_end(PLAIN)
+    client.receive(client.take())  # an echo
+    assert (client.opened, client.code) == (0, "address")
+
+
+# -- hostile bytes ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", MODES)
+@given(data=st.lists(st.binary(max_size=200) | st.binary(max_size=60).map(frame), max_size=8))
+@slow
+def test_random_bytes_before_the_handshake(mode: Mode, certificates: Certificates, data: list[bytes]) -> None:
+    """Random bytes to a new session raise nothing but `WireError`, don't open it, and cause no callback."""
+    for address, called in ((HIGH, LOW), (LOW, None)):
+        end = End(address, certificates.security(mode), called=called)
+        for chunk in data:
+            end.receive(chunk)
+        assert (end.opened, end.heard, end.admitted) == (0, [], [])
+
+
+BROKEN = {
+    "not msgpack": b"\xc1\xc1",
+    "no array": b"\xa3abc",
+    "unknown tag": b"\x92\x7f\x01",
+    "wrong type": b"\x92\x05\xa1x",
+    "missing field": b"\x91\x05",
+    "broken UTF-8": b"\x93\x09\x01\xa2\xff\xff",
+    "deeper than the stack": b"\x93\x05\x01" + b"\x91" * 100_000,
+    "array of 4 billion": b"\x97\x03\x01\x01\x01\x01\xdd\xff\xff\xff\xff",
+    "bytes of 4 GiB": b"\x93\x08\x01\xc6\xff\xff\xff\xff",
+    "trailing bytes": b"\x92\x05\x01\x01",
+    "unknown control": b"\x07",
+    "pickle": b"\x80\x04\x95\x0c\x00\x00\x00\x00\x00\x00\x00\x8c\x08builtins.",
+}
+
+
+@pytest.mark.parametrize("body", BROKEN.values(), ids=BROKEN)
+def test_malformed_messages(body: bytes) -> None:
+    """A malformed message closes the connection with a `WireError`, even if it comes from an authenticated peer."""
+    _, called = pair(PLAIN)
+    called.receive(frame(body))
+    assert (called.code, called.heard) == ("protocol", [])
+    fresh = End(LOW, PLAIN)
+    fresh.receive(frame(body[:4000]))
+    assert (fresh.code, fresh.opened) == ("protocol", 0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@given(seed=st.integers(0, 2**32))
+@settings(slow, max_examples=150)
+def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> None:
+    """If bytes are changed, lost or added, nothing but `WireError` is raised, and what an authenticated end receives is
+    a prefix of what was sent."""
+    rng = random.Random(seed)
+    where, direction = rng.choice((rng.randrange(200), rng.randrange(2000), rng.randrange(80_000))), rng.randrange(2)
+    passed = [0, 0]
+
+    def mutate(way: int, data: bytes) -> bytes:
+        start = passed[way]
+        passed[way] += len(data)
+        at = where - start
+        if way != direction or not 0 <= at < len(data):
+            return data
+        kind = rng.randrange(3)
+        if kind == 0:
+            return data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+        return data[:at] + data[at + 1 :] if kind == 1 else data[:at] + rng.randbytes(3) + data[at:]
+
+    caller, called = End(HIGH, certificates.security(mode), called=LOW), End(LOW, certificates.security(mode))
+    for _ in range(6):
+        called.receive(mutate(0, caller.take()))
+        caller.receive(mutate(1, called.take()))
+    for message in SAID:
+        if caller.opened and not caller.error:
+            called.receive(mutate(0, caller.say(message)))
+        if called.opened and not called.error:
+            caller.receive(mutate(1, called.say(message)))
+    for end in (caller, called):
+        if mode != "plain":
+            assert end.heard == SAID[: len(end.heard)]
+            assert end.opened or not end.admitted or end.session.state in (SessionState.AWAIT_PING, SessionState.FAILED)
+
+
+@pytest.mark.parametrize("mode", ["secret", "tls"])
+def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certificates) -> None:
+    """The recorded bytes of either side can't open another session."""
+    security = certificates.security(mode)
+    caller, called = pair(security)
+    called.receive(caller.say(SAID[0]))
+    for recorded, target in ((caller, End(LOW, security)), (called, End(HIGH, security, called=LOW))):
+        target.take()
+        target.receive(bytes(recorded.sent))
+        assert (target.opened, target.heard, target.admitted) == (0, [], [])
+        assert target.code == mode
+
+
+@pytest.mark.parametrize("what", ["repeated", "left out", "swapped", "turned back", "untagged"])
+def test_frames_in_secret_mode(what: str) -> None:
+    """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not
+    delivered."""
+    caller, called = pair(WITH_SECRET)
+    first, second = caller.say(SAID[0]), caller.say(SAID[1])
+    called.receive(first)
+    bad = {
+        "repeated": first,
+        "left out": caller.say(SAID[2]),
+        "swapped": caller.say(SAID[2]) + second,
+        "turned back": [called.say(SAID[1]) for _ in range(3)][2],  # the third one, because its number would be right
+        "untagged": frame(peer_messages.encode(SAID[1])),
+    }
+    called.receive(bad[what])
+    assert (called.heard, called.code) == (SAID[:1], "tag")
+
+
+def test_a_deliberate_close_is_recognized() -> None:
+    """A connection that the peer closes on purpose is distinguished from a lost one."""
+    caller, called = pair(WITH_SECRET)
+    called.receive(caller.session.seal(frame(CLOSE, TAG_BYTES)))
+    assert called.error is not None and (called.error.code, called.error.by_peer) == ("closed", True)
+
+
+def test_reasons_of_a_peer_are_fit_for_a_log() -> None:
+    """The reason that a peer gives is short enough for the log, and has no line breaks or other control characters."""
+    caller = End(HIGH, PLAIN, called=LOW)
+    caller.receive(frame(peer_messages.encode(Refused("x\n", "\x1b[2Jowned\r\n" + "y" * 200))))
+    assert caller.error is not None and caller.error.text.startswith("?[2Jowned??") and caller.error.code == "refused"
+    caller = End(HIGH, PLAIN, called=LOW)
+    caller.receive(frame(peer_messages.encode(Refused("x", "y" * 301))))
+    assert caller.code == "protocol"

@@ -1,0 +1,1 @@
+"""Programs for maintainers. Run them from the root of the repository: `python -m tools.NAME`."""

@@ -1,0 +1,76 @@
+"""Makes `docs/page.png`, the picture of the status page: `python -m tools.page_picture`.
+
+It takes five minutes. It needs Chromium, the ports 7001 to 7003 and 8001 to 8003, and a machine that is otherwise idle.
+"""
+
+from __future__ import annotations
+
+import base64
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from selenium import webdriver
+
+from tests.http.test_page_browser import chromium_runs
+from tests.http.test_serve import leader_of, three
+from tests.support.serving import ROOT
+
+WIDTH = 1040
+
+WORKER = """
+import math, random, sys, threading, time
+from replidict import ReplicatedDict, ReplidictError
+
+d = ReplicatedDict("node2.replidict", share=True)
+name, info = [("reports/nightly", "since 02:00"), ("deploy", "release 4.2"), ("deploy", "")][int(sys.argv[1])]
+lock = d.lock(name, info=info)
+threading.Thread(target=lock.acquire, daemon=True).start()
+watch = d.watch(prefix="settings/")
+while True:
+    try:
+        d.set(f"sessions/{random.randrange(5000):04}", {"user": "ada"}, ttl=900)
+    except ReplidictError:
+        pass
+    time.sleep(random.expovariate(1 + 60 * (1.3 + math.sin(time.time() / 23) + 0.3 * math.sin(time.time() / 5))))
+"""
+
+
+def take(driver: webdriver.Chrome, to: Path) -> None:
+    """Take a picture of the page, down to the list of the last elections."""
+    driver.execute_cdp_cmd(
+        "Emulation.setDeviceMetricsOverride",
+        {"width": WIDTH, "height": 1500, "deviceScaleFactor": 1, "mobile": False},
+    )
+    time.sleep(3)
+    end = "return document.getElementById('elections').parentElement.getBoundingClientRect().bottom"
+    clip = {"x": 0, "y": 0, "width": WIDTH, "height": int(driver.execute_script(end)) + 8, "scale": 1}
+    to.write_bytes(base64.b64decode(driver.execute_cdp_cmd("Page.captureScreenshot", {"clip": clip})["data"]))
+
+
+def main(seconds: float = 300.0) -> None:
+    """Run three nodes, and three processes that share one of them. Halfway, kill the leader to cause an election."""
+    with tempfile.TemporaryDirectory() as scratch, ExitStack() as end:
+        nodes, urls = end.enter_context(three(Path(scratch), ["7001", "7002", "7003"], ["8001", "8002", "8003"]))
+        for number in range(3):
+            worker = subprocess.Popen([sys.executable, "-c", WORKER, str(number)], cwd=scratch)
+            end.callback(worker.wait)
+            end.callback(worker.kill)
+            time.sleep(1)
+        time.sleep(seconds / 2)
+        leader = nodes[leader_of(urls)]
+        leader.end(signal.SIGKILL)
+        leader.start()
+        # Start the browser long before the picture, because starting it keeps both processors busy.
+        driver = end.enter_context(chromium_runs())
+        driver.get(urls[1])
+        time.sleep(seconds / 2)
+        take(driver, ROOT / "docs" / "page.png")
+
+
+if __name__ == "__main__":
+    main(*map(float, sys.argv[1:]))
