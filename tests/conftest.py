@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import gc
-import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from replidict import ReplicatedDict
+from tests.support.clusters import QUICK, Dict, alone
+from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.wire import Certificates
 from tests.support.wire_nets import Net, a_net
 
@@ -34,33 +36,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def open_descriptors() -> set[tuple[str, str]]:
-    found = set()
-    if sys.platform == "win32":
-        return found
-    for descriptor in os.listdir("/proc/self/fd"):
-        try:
-            found.add((descriptor, os.readlink(f"/proc/self/fd/{descriptor}")))
-        except OSError:
-            pass  # the descriptor with which the directory was listed
-    return found
-
-
-def opened_since(before: set[tuple[str, str]]) -> set[tuple[str, str]]:
-    """Return the new descriptors, except those of database files that were open before and still are. A node that
-    several tests use may read its file, or make a snapshot, at any time. SQLite then keeps the descriptor, because
-    closing it would release the node's file locks."""
-    files = {path + end for _, path in before if path.endswith(".db") for end in ("", "-wal")}
-    # Since Python 3.14, `multiprocessing` starts two processes that keep running, with a pipe to each.
-    tracker, server = (sys.modules.get(f"multiprocessing.{name}") for name in ("resource_tracker", "forkserver"))
-    kept = {
-        str(getattr(getattr(tracker, "_resource_tracker", None), "_fd", None)),
-        str(getattr(getattr(server, "_forkserver", None), "_forkserver_alive_fd", None)),
-    }
-    found = open_descriptors() - before
-    return {(descriptor, path) for descriptor, path in found if path not in files and descriptor not in kept}
-
-
 @pytest.fixture(autouse=True)
 def no_leaks() -> Iterator[None]:
     """Check that a test leaves no thread and no file descriptor behind."""
@@ -75,6 +50,20 @@ def no_leaks() -> Iterator[None]:
             break
         time.sleep(0.01)
     assert not any(left), f"left behind: {left}"
+
+
+@pytest.fixture
+def d(tmp_path: Path) -> Iterator[Dict]:
+    """An empty dict without a network. A module that needs content overrides this fixture: `def d(d): ...`."""
+    with ReplicatedDict(tmp_path / "d", options=QUICK, timeout=60.0) as opened:
+        yield opened
+
+
+@pytest.fixture(params=["own", "attached"])
+def own_or_attached(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    """Like `d`, but the test runs twice: with a dict that runs its node, and with one that is attached to it."""
+    with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
+        yield opened
 
 
 @pytest.fixture(scope="session")

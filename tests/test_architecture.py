@@ -1,4 +1,4 @@
-"""The package is built as docs/design.md says: a folder imports only from the floors below it, and there are no
+"""The package is built as docs/design.md says: a folder imports only from the layers below it, and there are no
 circular imports."""
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ROOT = Path(replidict.__file__).parent
 
 Node = TypeVar("Node", bound=ast.AST)
 
-FLOORS = [
+LAYERS = [
     ["__main__"],
     ["command"],
     ["http"],
@@ -52,8 +52,8 @@ FLOORS = [
         "version",
     ],
 ]
-"""From the top to the ground. A module imports from its own folder and from the floors below, but not from other
-folders on its floor. Only modules of the ground may import each other."""
+"""From top to bottom. A module imports from its own folder and from the layers below, but not from other
+folders in its layer. Only modules of the bottom layer may import each other."""
 
 NEVER = {
     "machine": {"protocol"},
@@ -64,10 +64,10 @@ NEVER = {
     "http": {"api", "aio", "contrib.prometheus", "machine", "node.operations"},
     "command": {"client", "protocol", "storage", "machine"},
 }
-"""Folders that may not import everything below them, and what they may import besides themselves and the ground."""
+"""Folders that may not import everything below them, and what they may, besides themselves and the bottom layer."""
 
 PURE = {"errors", "version"}
-"""What the state machine may import from the ground..."""
+"""What the state machine may import from the bottom layer..."""
 
 COMPUTES = {
     "__future__", "abc", "array", "bisect", "builtins", "collections", "dataclasses", "datetime", "decimal", "enum",
@@ -148,7 +148,7 @@ def inner_imports(module: str) -> set[str]:
     """Return the modules of the package that a module imports, without `replidict.`."""
     found = {name.removeprefix("replidict.") for name in imports(module) if name.startswith("replidict.")}
     if folder_of(module) != "contrib":
-        assert "replidict" not in imports(module), f"{module} imports the package itself, and so all floors above it"
+        assert "replidict" not in imports(module), f"{module} imports the package itself, and so all layers above it"
     return found
 
 
@@ -156,35 +156,35 @@ def folder_of(module: str) -> str:
     return module.partition(".")[0]
 
 
-def floor_of(module: str) -> int:
-    """Return the number of the module's floor, counted from the top."""
-    numbers = [number for number, floor in enumerate(FLOORS) if folder_of(module) in floor]
-    assert numbers, f"replidict.{module} is on no floor: add it to FLOORS"
+def layer_of(module: str) -> int:
+    """Return the number of the module's layer, counted from the top."""
+    numbers = [number for number, layer in enumerate(LAYERS) if folder_of(module) in layer]
+    assert numbers, f"replidict.{module} is in no layer: add it to LAYERS"
     return numbers[0]
 
 
 def test_imports_go_down() -> None:
-    """A module imports only from its own folder and from the floors below."""
+    """A module imports only from its own folder and from the layers below."""
     wrong = [
         f"{module} imports {other}"
         for module in modules()
         for other in (inner_imports(module) if module else ())
         if folder_of(other) != folder_of(module)
-        and floor_of(other) <= floor_of(module)
-        and not floor_of(other) == floor_of(module) == len(FLOORS) - 1
+        and layer_of(other) <= layer_of(module)
+        and not layer_of(other) == layer_of(module) == len(LAYERS) - 1
         and (module, other) not in UPWARD
     ]
     assert not wrong
 
 
 def test_some_imports_are_forbidden() -> None:
-    """A folder that is listed in `NEVER` imports only itself, the ground, and what is listed for it."""
+    """A folder that is listed in `NEVER` imports only itself, the bottom layer, and what is listed for it."""
     wrong = []
     for module in modules():
         folder = folder_of(module)
         if folder not in NEVER:
             continue
-        allowed = {folder, *FLOORS[-1], *NEVER[folder], *(["http"] if module == SERVE else [])}
+        allowed = {folder, *LAYERS[-1], *NEVER[folder], *(["http"] if module == SERVE else [])}
         wrong += [
             f"{module} imports {other}"
             for other in inner_imports(module)
@@ -279,7 +279,7 @@ def test_a_class_name_stands_for_one_class() -> None:
     for module in modules():
         for node in nodes(module, ast.ClassDef):
             named.setdefault(node.name, []).append(module)
-    assert len(named) > 300
+    assert "ReplicatedDict" in named
     assert {name: found for name, found in named.items() if len(found) > 1} == FOR_COROUTINES_TOO | CACHES | ENTRIES
     theirs = {
         name
@@ -288,6 +288,22 @@ def test_a_class_name_stands_for_one_class() -> None:
     }
     assert "SyncObj" in theirs
     assert not theirs & set(named)
+
+
+def test_no_test_imports_from_a_test_module() -> None:
+    """What several test modules need is in `tests/support` or in a helper beside them, so each can change alone."""
+    project = Path(__file__).parents[1]
+    paths = [path for folder in ("tests", "tools") for path in (project / folder).rglob("*.py")]
+    assert len(paths) > 100
+    wrong = [
+        f"{path.relative_to(project)}: {ast.unparse(node)}"
+        for path in paths
+        if not path.name.endswith("_suite.py")  # these import the tests of other projects
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        and re.search(r"\btests\b.*\b(test_\w+|conftest)\b", ast.unparse(node))
+    ]
+    assert not wrong
 
 
 def test_modules_have_docstrings() -> None:

@@ -16,9 +16,8 @@ from pathlib import Path
 
 from selenium import webdriver
 
-from tests.http.test_page_browser import chromium_runs
-from tests.http.test_serve import leader_of, three
-from tests.support.serving import ROOT
+from tests.support.browser import chromium_runs
+from tests.support.serving import ROOT, leader_of, three
 
 WIDTH = 1040
 

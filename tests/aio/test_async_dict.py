@@ -7,13 +7,11 @@ import asyncio
 import gc
 import inspect
 import threading
-import time
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from decimal import Decimal
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -34,15 +32,8 @@ from replidict import (
     aio,
 )
 from replidict.aio import AsyncDict
+from tests.support.aio import Async, in_a_loop, until
 from tests.support.clusters import Dict, alone, cluster, free_addresses, node_of, open_member, wait_until
-
-Async = AsyncDict[Any, Any]
-
-
-@pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "alone", timeout=60.0) as opened:
-        yield opened
 
 
 @pytest.fixture(autouse=True)
@@ -56,18 +47,6 @@ def nothing_said(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 @pytest.fixture
 def a(d: Dict) -> Async:
     return d.aio
-
-
-def in_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Let a coroutine function be called like a plain one: it runs in a new event loop, in debug mode."""
-    return wraps(test)(lambda *arguments, **named: asyncio.run(test(*arguments, **named), debug=True))
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        await asyncio.sleep(0.001)
 
 
 OPERATIONS: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = [

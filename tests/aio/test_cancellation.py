@@ -17,7 +17,7 @@ import pytest
 
 from replidict import Held, Options, ReplicatedDict, aio
 from replidict.aio.calls import in_thread
-from tests.aio.test_async_dict import Async, in_a_loop, until
+from tests.support.aio import Async, in_a_loop, until
 from tests.support.clusters import Dict, wait_until
 
 Scenario = Callable[[Async], Coroutine[Any, Any, None]]

@@ -12,17 +12,15 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from replidict import DecodingError, EncodingError, Options, ReplicatedDict
+from replidict import DecodingError, EncodingError, ReplicatedDict
 from replidict.command.keys import _decoded
 from replidict.command.main import main
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.protocol.client_messages import EncodedEntry
 from replidict.version import THIS
-from tests.api.test_dict import in_threads
-from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
+from tests.support.concurrency import in_threads
 from tests.support.http import assert_problem, client_of
-
-QUICK = Options(durability="process")
 
 
 class Picky:

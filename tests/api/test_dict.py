@@ -10,7 +10,6 @@ import math
 import operator
 import pickle
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
@@ -38,16 +37,13 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, Codec, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.node.operations import PLAIN, Operations
-from tests.support.clusters import Dict, alone, wait_until
-
-QUICK = Options(durability="process")
-"""These tests make thousands of writes, and don't depend on fsync."""
+from tests.support.clusters import QUICK, Dict, wait_until
+from tests.support.concurrency import in_threads
 
 
-@pytest.fixture(params=["own", "attached"])
-def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    with alone(tmp_path / "d", request.param, options=QUICK) as opened:
-        yield opened
+@pytest.fixture
+def d(own_or_attached: Dict) -> Dict:
+    return own_or_attached
 
 
 def exact(value: Any) -> Any:
@@ -59,13 +55,6 @@ def exact(value: Any) -> Any:
     if isinstance(value, dict):
         return "dict", [(exact(key), exact(each)) for key, each in value.items()]
     return type(value).__name__, repr(value)
-
-
-def in_threads(*targets: Callable[[], object]) -> None:
-    """Run the targets in parallel, and raise the first exception of any of them."""
-    with ThreadPoolExecutor(len(targets)) as pool:
-        for running in [pool.submit(target) for target in targets]:
-            running.result()
 
 
 # -- against dict ---------------------------------------------------------------------------------------------------

@@ -27,13 +27,22 @@ from replidict import (
 )
 from replidict.api.internals import let_attach
 from replidict.machine import commands as cmd
-from replidict.node.coordination import HeldLease
+from replidict.node.leases import HeldLease
 from replidict.node.proposals import Write
 from replidict.node.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
-from tests.api.test_lifecycle import in_child
-from tests.server.test_share_cluster import standing_still
-from tests.support.clusters import Dict, cluster, host_of, leader_of, node_of, wait_for_leader, wait_until, wire_of
+from tests.support.clusters import (
+    Dict,
+    cluster,
+    host_of,
+    leader_of,
+    node_of,
+    standing_still,
+    wait_for_leader,
+    wait_until,
+    wire_of,
+)
+from tests.support.concurrency import in_child
 
 
 @pytest.fixture(scope="module")
@@ -42,12 +51,6 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
         for node in nodes:
             node.submit("thread", 0).result()  # starts the thread for futures, which runs as long as the node
         yield nodes
-
-
-@pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as opened:
-        yield opened
 
 
 def gone_after(d: Dict, key: str, begun: float) -> float:

@@ -14,8 +14,7 @@ from typing import Any
 import pytest
 
 from replidict import ClosedError, ReplicatedDict, StorageError
-from tests.server.test_share_cluster import standing_still
-from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
 
 PATIENCE = 60.0  # seconds
 

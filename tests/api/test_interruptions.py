@@ -29,12 +29,6 @@ pytestmark = pytest.mark.slow
 PATIENCE = 60
 
 
-@pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", timeout=PATIENCE) as opened:
-        yield opened
-
-
 def run(program: str, *arguments: object, seconds: float = 100) -> str:
     """Run a program and return its output. If it hangs, the error shows the stacks of all its threads."""
     begin = f"import faulthandler; faulthandler.dump_traceback_later({seconds - 20}, exit=True)\n"

@@ -8,11 +8,7 @@ import gc
 import logging
 import os
 import queue
-import select
-import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 import traceback
@@ -46,8 +42,6 @@ from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
 from replidict.storage.store import Store
 from replidict.transport import dialing
-from tests.api.test_dict import in_threads
-from tests.conftest import open_descriptors
 from tests.support.clusters import (
     STEADY,
     Dict,
@@ -59,6 +53,8 @@ from tests.support.clusters import (
     wait_for_leader,
     wait_until,
 )
+from tests.support.concurrency import in_child, in_threads, raised_by, run
+from tests.support.descriptors import open_descriptors
 
 OVERRUN = 0.5
 """How long a call may take beyond its timeout here, in seconds. Other processes may be using the processor. The
@@ -138,15 +134,6 @@ OTHERS: dict[str, Callable[[Dict], object]] = {
 }
 
 EVERYTHING = READS | WRITES | OTHERS
-
-
-def raised_by(call: Callable[[], object]) -> type[BaseException] | None:
-    """Return the type of the exception that the call raises, or None."""
-    try:
-        call()
-    except Exception as error:  # noqa: BLE001 -- that type is the result
-        return type(error)
-    return None
 
 
 # -- close ----------------------------------------------------------------------------------------------------------
@@ -369,14 +356,6 @@ print("written", flush=True)
 """
 
 
-def run(script: str, *arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
-    """Run a script, which must end within a minute."""
-    return subprocess.run(
-        [sys.executable, *options.pop("flags", []), "-c", script, *arguments],
-        capture_output=True, text=True, timeout=60, check=False, **options,
-    )  # fmt: skip
-
-
 @pytest.mark.parametrize("addresses", [0, 3])
 def test_interpreter_exits_when_forgotten(tmp_path: Path, addresses: int) -> None:
     """If the program does not call `close`, the interpreter still exits, with a warning. That is also true if no peer
@@ -481,29 +460,6 @@ for share in (False, True):
 
 
 # -- fork -----------------------------------------------------------------------------------------------------------
-
-
-def in_child(work: Callable[[], object]) -> str:
-    """Call a function in a forked child, and return the `repr` of its result or its exception."""
-    result, told = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        try:
-            signal.alarm(20)  # kills the child if it hangs
-            try:
-                said = repr(work())
-            except BaseException as error:  # noqa: BLE001 -- reported to the parent
-                said = f"raised {error!r}"
-            os.write(told, said.encode())
-        finally:
-            os._exit(0)
-    os.close(told)
-    with os.fdopen(result) as pipe:
-        if not select.select([pipe], [], [], 60)[0]:  # the child hangs, and has not even set its alarm
-            os.kill(pid, signal.SIGKILL)
-        said = pipe.read()
-    assert os.waitpid(pid, 0)[1] == 0
-    return said
 
 
 def test_fork_child_gets_closed_error(d: Dict) -> None:

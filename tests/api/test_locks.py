@@ -33,8 +33,7 @@ from replidict.api.coordination import next_pause
 from replidict.api.locks import give_back
 from replidict.node import coordination
 from replidict.testing import Cluster
-from tests.server.test_share_cluster import standing_still
-from tests.support.clusters import Dict, cluster, node_of, wait_until
+from tests.support.clusters import Dict, cluster, node_of, standing_still, wait_until
 from tests.support.line_interrupts import interrupted
 
 

@@ -31,7 +31,7 @@ from replidict.node import calls
 from replidict.node.reads import pairs_in_order
 from replidict.node.watch_history import Waiters
 from replidict.testing import Cluster
-from tests.aio.test_async_dict import in_a_loop
+from tests.support.aio import in_a_loop
 from tests.support.clusters import Dict, cluster, wait_until
 
 

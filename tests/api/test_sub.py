@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replidict import ReplicatedDict, ReplidictError, TransactionConflict
-from tests.api.test_transactions import CALLS, Model, outcome
+from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import Dict
 
 

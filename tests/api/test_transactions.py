@@ -33,17 +33,17 @@ from replidict.api.transact import LOSSES, lock_of
 from replidict.machine.state_machine import StateMachine
 from replidict.node.reads import ReadSet
 from replidict.testing import Cluster
-from tests.api.test_dict import QUICK, in_threads
-from tests.support.clusters import Dict, alone, cluster, wait_until
+from tests.api.transaction_model import CALLS, Model, outcome
+from tests.support.clusters import QUICK, Dict, cluster, wait_until
+from tests.support.concurrency import in_threads
 
 T = Transaction[Any, Any]
 
 
-@pytest.fixture(params=["own", "attached"])
-def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    with alone(tmp_path / "d", request.param, options=QUICK) as opened:
-        opened.update({"a": 1, "b": 2})
-        yield opened
+@pytest.fixture
+def d(own_or_attached: Dict) -> Dict:
+    own_or_attached.update({"a": 1, "b": 2})
+    return own_or_attached
 
 
 def transact(face: str, d: Dict, body: Callable[[T], Any], timeout: float) -> Any:
@@ -381,44 +381,7 @@ def test_after_the_end_it_is_refused(d: Dict) -> None:
 # -- like a dict -----------------------------------------------------------------------------------------------------
 
 
-class Model(dict[Any, Any]):
-    """A dict with the other methods of a transaction."""
-
-    def increment(self, key: Any, by: int) -> int:
-        self[key] = self.get(key, 0) + by
-        return int(self[key])
-
-    def scan(self, after: str, limit: int) -> list[tuple[str, int]]:
-        return sorted((key, value) for key, value in self.items() if isinstance(key, str) and key > after)[:limit]
-
-
-CALLS: dict[str, Callable[[Any, Any, int], object]] = {
-    "set": lambda m, key, value: m.__setitem__(key, value),
-    "get": lambda m, key, value: m[key],
-    "get with default": lambda m, key, value: m.get(key, value),
-    "update": lambda m, key, value: m.update({key: value, "b": value}),
-    "in": lambda m, key, value: key in m,
-    "del": lambda m, key, value: m.__delitem__(key),
-    "setdefault": lambda m, key, value: m.setdefault(key, value),
-    "pop": lambda m, key, value: m.pop(key),
-    "pop with default": lambda m, key, value: m.pop(key, value),
-    "popitem": lambda m, key, value: m.popitem(),
-    "increment": lambda m, key, value: m.increment(key, value),
-    "clear": lambda m, key, value: m.clear(),
-    "len": lambda m, key, value: len(m),
-    "iterate": lambda m, key, value: ([repr(key) for key in m], list(reversed(m))),
-    "views": lambda m, key, value: (list(m.items()), list(m.values()), list(reversed(m.keys()))),
-    "scan": lambda m, key, value: m.scan(after="a", limit=1),
-}
-
 _keys, _values = st.sampled_from(["a", "b", "c", 1, True, 1.0]), st.integers(0, 9)
-
-
-def outcome(m: Any, name: str, key: Any, value: int) -> object:
-    try:
-        return CALLS[name](m, key, value)
-    except KeyError as error:
-        return repr(error)
 
 
 @pytest.fixture(scope="module")

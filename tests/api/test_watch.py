@@ -7,7 +7,6 @@ import signal
 import threading
 import warnings
 import weakref
-from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -16,18 +15,16 @@ import pytest
 
 from replidict import Change, ClosedError, EncodingError, Event, HistoryLost, Options, ReplicatedDict, Watch
 from replidict.api.watch import ANY
-from tests.api.test_dict import QUICK
-from tests.api.test_lifecycle import in_child, raised_by
-from tests.support.clusters import Dict, alone, wait_until
+from tests.support.clusters import Dict, wait_until
+from tests.support.concurrency import in_child, raised_by
 
 PATIENCE = 60.0  # seconds
 FORGETFUL = Options(history_entries=10)
 
 
-@pytest.fixture(params=["own", "attached"])
-def d(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    with alone(tmp_path / "alone", request.param, options=QUICK, timeout=PATIENCE) as opened:
-        yield opened
+@pytest.fixture
+def d(own_or_attached: Dict) -> Dict:
+    return own_or_attached
 
 
 def rest(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:

@@ -1,1 +1,1 @@
-"""Campaigns: run a cluster of real processes under load and faults, then check the results. See `__main__`."""
+"""Chaos tests: run a cluster of real processes under load and faults, then check the results. See `__main__`."""

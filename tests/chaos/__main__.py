@@ -1,4 +1,4 @@
-"""Run a campaign: load a cluster of real processes for minutes, inject faults, then check the results.
+"""Run a chaos test: load a cluster of real processes for minutes, inject faults, then check the results.
 
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
@@ -22,7 +22,7 @@ Option = tuple[str, object, str | None]
 
 SECONDS: Option = ("--seconds", 120.0, None)
 SEED: Option = ("--seed", random.SystemRandom().randrange(10**6), None)
-CAMPAIGNS: dict[str, list[Option]] = {
+CHAOS_TESTS: dict[str, list[Option]] = {
     "writes": [SECONDS, SEED, ("--nodes", 3, None)],
     "watch": [SECONDS, SEED],
     "expiry": [SECONDS],
@@ -57,7 +57,7 @@ CAMPAIGNS: dict[str, list[Option]] = {
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     subparsers = parser.add_subparsers(dest="name", required=True)
-    for name, flags in CAMPAIGNS.items():
+    for name, flags in CHAOS_TESTS.items():
         one = subparsers.add_parser(name)
         for flag, default, meaning in flags:
             one.add_argument(flag, type=type(default), default=default, help=meaning)
@@ -67,7 +67,7 @@ def main() -> int:
     print(f"{name}: {options}", flush=True)
     with tempfile.TemporaryDirectory(prefix=f"replidict-{name}-") as directory:
         found = import_module(f"tests.chaos.{name}").run(Path(directory), **options)
-    text = json.dumps({"campaign": name, **found}, indent=2)
+    text = json.dumps({"name": name, **found}, indent=2)
     print(text)
     if file is not None:
         file.write_text(text + "\n")

@@ -1,4 +1,4 @@
-"""Records the answers that a campaign's clients got, and checks the dict against them."""
+"""Records the answers that a chaos test's clients got, and checks the dict against them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Keys with a ttl and leases on every node, while leaders are killed and paused.
 
-The campaign begins without faults. Then leaders are killed, one every two seconds, then they are paused for three
+The chaos test begins without faults. Then leaders are killed, one every two seconds, then they are paused for three
 seconds each, and finally leaders are killed while one node's process runs two busy loops. These are violations: a key
 expires before its ttl is over, counted from before the call, or more than half a second after that although there is a
 leader; a lease ends while its process lives, or doesn't end in time after its death; a key expires after it was made
@@ -20,7 +20,7 @@ from replidict import LeaseLost, ReplicatedDict
 from tests.chaos.account import distribution
 from tests.chaos.check_expiry import NEAR, Granted, Leaderless, Stored, check_kept, check_keys, check_leases
 from tests.chaos.faults import longest_gap
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Journals, Work
 from tests.support.processes import leader
 
@@ -83,14 +83,14 @@ def hog(d: ReplicatedDict[Any, Any], seconds: float) -> None:
         threading.Thread(target=busy, daemon=True).start()
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 class Disturbances:
     """Kills and pauses leaders, and records when."""
 
-    def __init__(self, campaign: Campaign) -> None:
-        self._nodes, self._say = campaign.nodes, campaign.say
+    def __init__(self, chaos: ChaosTest) -> None:
+        self._nodes, self._say = chaos.nodes, chaos.say
         self.deaths: dict[int, float] = {}
         self.times: list[float] = []
         self.pauses = 0
@@ -136,17 +136,17 @@ class Disturbances:
 def run(
     root: Path, *, seconds: float, ttls: tuple[float, ...] = TTLS, paused: float = PAUSED, late_allowed: bool = False
 ) -> dict[str, Any]:
-    """Run the campaign and return its summary. If `late_allowed`, a key that expires too late is no violation."""
-    with Campaign(__name__, root, ttls=ttls) as campaign:
-        disturbances = Disturbances(campaign)
+    """Run the chaos test and return its summary. If `late_allowed`, a key that expires too late is no violation."""
+    with ChaosTest(__name__, root, ttls=ttls) as chaos:
+        disturbances = Disturbances(chaos)
         time.sleep(0.2 * seconds)
-        while campaign.elapsed < 0.6 * seconds:
+        while chaos.elapsed < 0.6 * seconds:
             disturbances.kill()
-        while campaign.elapsed < 0.8 * seconds:
+        while chaos.elapsed < 0.8 * seconds:
             disturbances.pause(paused)
         disturbances.hog(0.2 * seconds)
-        campaign.finish(settle=max(ttls) + 2.0)
-    return campaign.summary(checked(campaign, disturbances, late_allowed))
+        chaos.finish(settle=max(ttls) + 2.0)
+    return chaos.summary(checked(chaos, disturbances, late_allowed))
 
 
 def without_leader(noted: Journals) -> Leaderless:
@@ -161,9 +161,9 @@ def without_leader(noted: Journals) -> Leaderless:
     return longest
 
 
-def checked(campaign: Campaign, disturbances: Disturbances, late_allowed: bool) -> dict[str, Any]:
-    """Add all violations to the campaign, and return the figures for the summary."""
-    noted = campaign.noted
+def checked(chaos: ChaosTest, disturbances: Disturbances, late_allowed: bool) -> dict[str, Any]:
+    """Add all violations to the chaos test, and return the figures for the summary."""
+    noted = chaos.noted
     gone: dict[str, float] = {}
     gone_at: dict[str, int] = {}
     for note in noted.notes_of("change"):
@@ -184,10 +184,10 @@ def checked(campaign: Campaign, disturbances: Disturbances, late_allowed: bool) 
     looked_until = max((note.at for note in noted.notes_of("read")), default=0.0)
     leaderless = without_leader(noted)
     found = check_keys(stored, gone, disturbances.times, looked_until, leaderless, late_allowed=late_allowed)
-    campaign.violations += found.violations
-    campaign.violations += check_leases(leases, gone, lost, looked_until, leaderless, late_allowed=late_allowed)
+    chaos.violations += found.violations
+    chaos.violations += check_leases(leases, gone, lost, looked_until, leaderless, late_allowed=late_allowed)
     permanent = {call.what["key"]: call.value for call in noted.acknowledged("make permanent")}
-    campaign.violations += check_kept(permanent, gone_at)
+    chaos.violations += check_kept(permanent, gone_at)
     return {
         "keys with a ttl": len(stored),
         "went": len(gone),

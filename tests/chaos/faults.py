@@ -1,4 +1,4 @@
-"""Injects faults into a campaign's nodes, one at a time, and measures how soon all nodes serve again."""
+"""Injects faults into a chaos test's nodes, one at a time, and measures how soon all nodes serve again."""
 
 from __future__ import annotations
 

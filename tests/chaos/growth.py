@@ -139,7 +139,7 @@ class Life(Account):
 def run(
     root: Path, *, most: int, left: int, seed: int, replaced: int | None = None, stall: float = 3.0
 ) -> dict[str, Any]:
-    """Run the campaign and return its summary. `replaced` is the number of nodes to replace, by default all."""
+    """Run the chaos test and return its summary. `replaced` is the number of nodes to replace, by default all."""
     rng = random.Random(seed)
     life = Life(root, most, rng)
     try:

@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.chaos.account import distribution
 from tests.chaos.faults import KILLS
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Call, Work
 
 THREADS = (22, 21, 21)  # number of threads on each node
@@ -35,7 +35,7 @@ def count_up(work: Work) -> None:
         work.call("increment", {"key": key}, work.d.increment, key, COUNTERS[key], timeout=5)
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 def check_counter(key: str, by: int, calls: Iterable[Call], final: int) -> tuple[list[str], dict[str, int]]:
@@ -64,13 +64,13 @@ def check_counter(key: str, by: int, calls: Iterable[Call], final: int) -> tuple
 
 
 def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
-    with Campaign(__name__, root, seed, (0.3,) if plan else (0.3, 1.0, 2.0), {"log_retain": 500}) as campaign:
-        campaign.faults.inject(seconds, plan, FAULTS)
-        content = campaign.finish()
+    """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    with ChaosTest(__name__, root, seed, (0.3,) if plan else (0.3, 1.0, 2.0), {"log_retain": 500}) as chaos:
+        chaos.faults.inject(seconds, plan, FAULTS)
+        content = chaos.finish()
     counters = {}
     for key, by in COUNTERS.items():
-        calls = [call for call in campaign.noted.calls if call.what["key"] == key]
+        calls = [call for call in chaos.noted.calls if call.what["key"] == key]
         wrong, counters[key] = check_counter(key, by, calls, content.get(key, 0))
-        campaign.violations += wrong
-    return campaign.summary({"counters": counters, "an increment": distribution(campaign.noted.durations("increment"))})
+        chaos.violations += wrong
+    return chaos.summary({"counters": counters, "an increment": distribution(chaos.noted.durations("increment"))})

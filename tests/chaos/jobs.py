@@ -15,7 +15,7 @@ from typing import Any
 from replidict import ClosedError, ReplidictError
 from tests.chaos.account import distribution
 from tests.chaos.faults import KILLS
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Work
 from tests.support.processes import equal_copies
 
@@ -57,7 +57,7 @@ def do(work: Work) -> None:
             work.over.wait(0.1)
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 def check_done(put_: set[str], done: Sequence[str], left: Sequence[str]) -> list[str]:
@@ -75,19 +75,19 @@ def check_stream(appended: dict[int, str], content: dict[int, str]) -> list[str]
 
 
 def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
-    with Campaign(__name__, root, seed, (0.3,) if plan else (0.5, 1.0), {"log_retain": 500}) as campaign:
-        campaign.faults.inject(seconds, plan, FAULTS)
-        campaign.finish()
+    """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    with ChaosTest(__name__, root, seed, (0.3,) if plan else (0.5, 1.0), {"log_retain": 500}) as chaos:
+        chaos.faults.inject(seconds, plan, FAULTS)
+        chaos.finish()
         content: dict[str, Any] = {}
-        with campaign.failures_are_violations():
-            content = equal_copies(campaign.nodes)  # again, now that the workers have ended
+        with chaos.failures_are_violations():
+            content = equal_copies(chaos.nodes)  # again, now that the workers have ended
     done = [name for key, name in content.items() if key.startswith("done/")]
     left = [name for key, name in content.items() if key.startswith("jobs/")]
     entries = {int(key[-16:]): name for key, name in content.items() if key.startswith("audit/")}
-    puts, appends = campaign.noted.acknowledged("put"), campaign.noted.acknowledged("append")
-    campaign.violations += check_done({call.what["name"] for call in puts}, done, left)
-    campaign.violations += [f"{name} was not done at the end" for name in left]
-    campaign.violations += check_stream({call.value: call.what["name"] for call in appends}, entries)
-    times = {kind: distribution(campaign.noted.durations(kind)) for kind in ("put", "append")}
-    return campaign.summary({"jobs": len(done), "entries": len(entries), **times})
+    puts, appends = chaos.noted.acknowledged("put"), chaos.noted.acknowledged("append")
+    chaos.violations += check_done({call.what["name"] for call in puts}, done, left)
+    chaos.violations += [f"{name} was not done at the end" for name in left]
+    chaos.violations += check_stream({call.value: call.what["name"] for call in appends}, entries)
+    times = {kind: distribution(chaos.noted.durations(kind)) for kind in ("put", "append")}
+    return chaos.summary({"jobs": len(done), "entries": len(entries), **times})

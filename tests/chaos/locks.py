@@ -21,7 +21,7 @@ from replidict.api.locks import Lock
 from tests.chaos.account import distribution
 from tests.chaos.check_locks import Hold, Succession, Wait, check_fences, check_holders
 from tests.chaos.faults import CUTS
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Work
 from tests.support.clusters import wait_until
 from tests.support.processes import Process
@@ -85,19 +85,19 @@ def left(d: ReplicatedDict[Any, Any]) -> list[str]:
     return found + ([f"{status.leases} leases are open"] if status.leases else [])
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 def run(
     root: Path, *, seconds: float, seed: int, plan: Sequence[str] = (), ttl: float = TTL, late_allowed: bool = False
 ) -> dict[str, Any]:
-    """Run the campaign and return its summary. If `late_allowed`, a lock that is granted too late is no violation."""
+    """Run the chaos test and return its summary. If `late_allowed`, a lock that is granted too late is no violation."""
     lasting = (ttl + 0.5,) if plan else (0.5, ttl + 0.5, 2 * ttl)
-    with Campaign(__name__, root, seed, lasting, ttl=ttl) as campaign:
-        campaign.faults.inject(seconds, plan, FAULTS)
-        campaign.finish()
-        campaign.violations += ghosts(campaign.nodes, ttl)
-    return campaign.summary(checked(campaign, ttl, late_allowed))
+    with ChaosTest(__name__, root, seed, lasting, ttl=ttl) as chaos:
+        chaos.faults.inject(seconds, plan, FAULTS)
+        chaos.finish()
+        chaos.violations += ghosts(chaos.nodes, ttl)
+    return chaos.summary(checked(chaos, ttl, late_allowed))
 
 
 def ghosts(nodes: list[Process], ttl: float) -> list[str]:
@@ -114,9 +114,9 @@ def ghosts(nodes: list[Process], ttl: float) -> list[str]:
     return found
 
 
-def checked(campaign: Campaign, ttl: float, late_allowed: bool) -> dict[str, Any]:
-    """Add all violations to the campaign, and return the figures for the summary."""
-    noted, faults = campaign.noted, campaign.faults
+def checked(chaos: ChaosTest, ttl: float, late_allowed: bool) -> dict[str, Any]:
+    """Add all violations to the chaos test, and return the figures for the summary."""
+    noted, faults = chaos.noted, chaos.faults
     holds = {
         (call.pid, call.value): Hold(call.what["lock"], call.value, call.pid, call.call, call.ret or inf)
         for call in noted.acknowledged("acquire")
@@ -134,8 +134,8 @@ def checked(campaign: Campaign, ttl: float, late_allowed: bool) -> dict[str, Any
     ]
     succession = Succession(list(holds.values()), waits, faults.windows)
     after_death, late = succession.after_death(faults.deaths, ttl)
-    campaign.violations += check_holders(holds.values()) + check_fences(fenced)
-    campaign.violations += [] if late_allowed else late
+    chaos.violations += check_holders(holds.values()) + check_fences(fenced)
+    chaos.violations += [] if late_allowed else late
     after_release = succession.after_release()
     return {
         "locks acquired": len(holds),

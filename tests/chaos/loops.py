@@ -1,4 +1,4 @@
-"""Threads that run in the campaign's own process until they are stopped."""
+"""Threads that run in the chaos test's own process until they are stopped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs a campaign whose load is generated in the nodes' own processes."""
+"""Runs a chaos test whose load is generated in the nodes' own processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.processes import Network, equal_copies, processes, start_all
 WORK = "tests.chaos.work"
 
 
-class Campaign(Account):
+class ChaosTest(Account):
     """Three nodes that run the loops of one module. After the `with` block, `noted` has their journals."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Campaign(Account):
             self.violations += asked.result(90).result()
 
     def summary(self, figures: dict[str, Any]) -> dict[str, Any]:
-        """Return `figures` and what every campaign reports."""
+        """Return `figures` and what every chaos test reports."""
         self.errors = [call.error for call in self.noted.calls if call.error is not None]
         usual = {"faults": self.faults.summary(), "machine": self._busy.summary()}
         return super().summary({"seconds": round(self._seconds, 1), **figures, **usual})

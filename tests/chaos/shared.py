@@ -20,12 +20,12 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from replidict import Options, ReplicatedDict
+from replidict import ReplicatedDict
 from tests.chaos import work
 from tests.chaos.account import Account, distribution
 from tests.chaos.loops import Busyness, Loops
 from tests.chaos.work import END, FORK, Journals, read
-from tests.support.clusters import wait_until
+from tests.support.clusters import QUICK, wait_until
 from tests.support.processes import ROOT
 from tests.support.share import is_alive, is_free, kill_node, node_processes
 
@@ -34,8 +34,6 @@ PATIENCE = 60.0
 
 MOST = 6
 """The maximum number of programs that run at the same time."""
-
-QUICK = Options(durability="process")
 
 
 class Starved(Loops):

@@ -1,4 +1,4 @@
-"""The expiry campaign: its checker finds errors, and a short run on real processes finds none."""
+"""The chaos test of expiry: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_leases_that_end_wrongly_are_found() -> None:
     assert check_kept({"k": 5}, {"k": 6})
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """While leaders are killed and paused, no key expires early, every key expires, and the leases of living processes
     last (promise 11)."""
     summary = expiry.run(tmp_path, seconds=4.0, ttls=(0.5, 1.0), paused=0.7, late_allowed=True)

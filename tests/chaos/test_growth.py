@@ -1,4 +1,4 @@
-"""A short run of the campaign `growth`: a cluster of processes grows and shrinks, under load and kills."""
+"""A short run of the chaos test `growth`: a cluster of processes grows and shrinks, under load and kills."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.chaos.growth import run
 pytestmark = pytest.mark.slow
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """One node becomes three, two are replaced (one of them while it is down), and two remain, with a kill -9 after
     each step. No acknowledged write is lost, no refused write appears, and all nodes are equal."""
     found = run(tmp_path, most=3, replaced=2, left=2, seed=3)

@@ -1,4 +1,4 @@
-"""The job campaign: its checker finds errors, and a short run on real processes finds none."""
+"""The chaos test of jobs: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lock campaign: its checker finds errors, and a short run on real processes finds none."""
+"""The chaos test of locks: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_hand_overs_are_timed() -> None:
     assert Succession([one, hold(2, 3.0)], [], []).after_release() == [], "it did not wait yet"
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """The leader is killed, and another process is paused for longer than the ttl. No lock ever has two holders, no
     write of a former holder is accepted, and no lock or lease remains (promise 12)."""
     plan = ["kill the leader", "pause one"]

@@ -1,4 +1,4 @@
-"""The campaign of programs that share a dict: its checker finds errors, and a short run finds none."""
+"""The chaos test of programs that share a dict: its checker finds errors, and a short run finds none."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.chaos.work import Call, Journals, Note
 pytestmark = pytest.mark.slow
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """Programs that share a dict start, fork, exit and are killed, and so is the node process. No write is lost or
     applied twice, and no process, socket or lock remains."""
     found = run(tmp_path, seconds=4.0, seed=1, within=inf, node_within=inf, gone_within=inf)

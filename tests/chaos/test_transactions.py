@@ -1,4 +1,4 @@
-"""The campaigns of transactions and increments: their checkers find errors, and short runs find none."""
+"""The chaos tests of transactions and increments: their checkers find errors, and short runs find none."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_wrong_counters_are_found() -> None:
     assert check_counter("x", 7, [counted(1, 2, 8)], 8)[0]
 
 
-def test_a_short_campaign_of_transactions(tmp_path: Path) -> None:
+def test_a_short_run_of_transactions(tmp_path: Path) -> None:
     """The leader is killed. In every state on every node the sum of all accounts is the same, each transfer is applied
     once or never, and no duty or seat is given away twice (promise 13)."""
     summary = transactions.run(tmp_path, seconds=0, seed=1, plan=["kill the leader"])
@@ -72,7 +72,7 @@ def test_a_short_campaign_of_transactions(tmp_path: Path) -> None:
     assert summary["transfers done"] > 20 and all(summary["states looked at"].values())
 
 
-def test_a_short_campaign_of_increments(tmp_path: Path) -> None:
+def test_a_short_run_of_increments(tmp_path: Path) -> None:
     """The leader is killed, and then two nodes. Each increment of the 64 threads counts once (promise 3)."""
     summary = increment.run(tmp_path, seconds=0, seed=1, plan=["kill the leader", "kill two"])
     assert summary["violations"] == []

@@ -1,4 +1,4 @@
-"""The watch campaign: its checker finds errors, and a short run on real processes finds none."""
+"""The chaos test of watches: its checker finds errors, and a short run on real processes finds none."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_wrong_writes_are_found() -> None:
     assert check_writes(Truth([Feed("one", changes=HISTORY[1:])]), [Write("one", 1)], []) == ([], 1)
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """A node is killed and replaced. Every watcher, in the process or over HTTP, gets every change once, whole and in
     order (promise 10)."""
     summary = watch.run(tmp_path, seconds=0, seed=1, plan=["replace one"])

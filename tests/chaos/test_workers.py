@@ -1,4 +1,4 @@
-"""A short campaign of `tests.chaos.workers`."""
+"""A short run of `tests.chaos.workers`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.chaos.workers import Kill, run, served_again
 pytestmark = pytest.mark.slow
 
 
-def test_a_short_campaign(tmp_path: Path) -> None:
+def test_a_short_run(tmp_path: Path) -> None:
     """On each of three hosts, a gunicorn worker or the node process is killed under load. No acknowledged write is
     lost or applied twice, each worker reads its own writes and never an older state, and no process or lock remains."""
     found = run(tmp_path, seconds=6.0, workers=2, every=3.0, within=float("inf"), clients=4, pause=0.05)

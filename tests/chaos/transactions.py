@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.chaos import check_bank as bank
 from tests.chaos.account import distribution
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Work
 
 TELLERS = 3  # threads that transfer money, in each process
@@ -118,33 +118,33 @@ def look_at_changes(work: Work) -> None:
         note(work, "watch", state, times=looks % 100)
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
     lasting = (0.3, 1.0) if plan else (0.3, 1.0, 2.0, 4.0)
-    with Campaign(__name__, root, seed, lasting, {"log_retain": 500}) as campaign:
-        campaign.nodes[0].do("update", list(bank.BEGINNING.items()))
-        campaign.faults.inject(seconds, plan)
-        content = campaign.finish()
-    return campaign.summary(checked(campaign, content))
+    with ChaosTest(__name__, root, seed, lasting, {"log_retain": 500}) as chaos:
+        chaos.nodes[0].do("update", list(bank.BEGINNING.items()))
+        chaos.faults.inject(seconds, plan)
+        content = chaos.finish()
+    return chaos.summary(checked(chaos, content))
 
 
-def checked(campaign: Campaign, content: dict[str, Any]) -> dict[str, Any]:
-    """Add all violations to the campaign, and return the figures for the summary."""
-    noted, looks = campaign.noted, {"snapshot": 0, "transaction": 0, "watch": 0}
+def checked(chaos: ChaosTest, content: dict[str, Any]) -> dict[str, Any]:
+    """Add all violations to the chaos test, and return the figures for the summary."""
+    noted, looks = chaos.noted, {"snapshot": 0, "transaction": 0, "watch": 0}
     for each in noted.notes_of("looked"):
         looks[each.what["how"]] += each.what["times"]
         if each.what["wrong"] is not None:
-            campaign.violated(f"a {each.what['how']} in process {each.pid} showed: {each.what['wrong']}")
+            chaos.violated(f"a {each.what['how']} in process {each.pid} showed: {each.what['wrong']}")
     transfers = [
         bank.Transfer(**call.what, done=bool(call.value) if call.ok else False if call.surely_not else None)
         for call in noted.of("transfer")
     ]
-    campaign.violations += bank.check_transfers(content, transfers)
+    chaos.violations += bank.check_transfers(content, transfers)
     if (final := bank.wrong_with(content)) is not None:
-        campaign.violated(f"at the end {final}")
+        chaos.violated(f"at the end {final}")
     return {
         "transfers done": sum(each.done is True for each in transfers),
         "transfers without enough money, or refused": sum(each.done is False for each in transfers),

@@ -22,7 +22,7 @@ from replidict.http.server import HttpServer, listening
 from tests.chaos.check_watch import Feed, Truth, Write, check_feed, check_final, check_writes
 from tests.chaos.faults import USUAL
 from tests.chaos.loops import Loops
-from tests.chaos.run import Campaign
+from tests.chaos.run import ChaosTest
 from tests.chaos.work import Journals, Work, listed
 from tests.support.clusters import wait_until
 from tests.support.event_source import EventSource, Stream
@@ -225,27 +225,27 @@ def curl(address: str, last_id: str | None) -> Iterator[CurlStream]:
             process.kill()
 
 
-# -- the campaign ---------------------------------------------------------------------------------------------------
+# -- the chaos test -------------------------------------------------------------------------------------------------
 
 
 def run(root: Path, *, seconds: float, seed: int, plan: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
     lasting, options = (0.3, 1.0) if plan else (0.3, 1.0, 2.5, 4.0), {"log_retain": 2000, "history_entries": 5000}
-    with Campaign(__name__, root, seed, lasting, options) as campaign:
-        mover = Mover("after=", campaign.nodes, seed)
+    with ChaosTest(__name__, root, seed, lasting, options) as chaos:
+        mover = Mover("after=", chaos.nodes, seed)
         mover.start(mover.move)
-        followers = [HttpFollower(name, campaign.nodes, seed) for name in ("curl -N", "EventSource")]
+        followers = [HttpFollower(name, chaos.nodes, seed) for name in ("curl -N", "EventSource")]
         for follower, open_stream in zip(followers, (curl, browser), strict=True):
             follower.start(follower.follow, open_stream)
-        campaign.faults.inject(seconds, plan, (*USUAL, "replace one"))
-        content = campaign.finish()
+        chaos.faults.inject(seconds, plan, (*USUAL, "replace one"))
+        content = chaos.finish()
         mover.finish()
-        last = int(campaign.nodes[0].status()["revision"])
+        last = int(chaos.nodes[0].status()["revision"])
         for follower in followers:
             follower.finish(last)
-    feeds = in_processes(campaign.noted) + [feed for each in (mover, *followers) for feed in each.feeds]
+    feeds = in_processes(chaos.noted) + [feed for each in (mover, *followers) for feed in each.feeds]
     moves = {"between processes": mover.summary(), "over HTTP": {each.name: each.summary() for each in followers}}
-    return campaign.summary(checked(campaign, feeds, content) | moves)
+    return chaos.summary(checked(chaos, feeds, content) | moves)
 
 
 def in_processes(noted: Journals) -> list[Feed]:
@@ -261,15 +261,15 @@ def in_processes(noted: Journals) -> list[Feed]:
     return list(found.values())
 
 
-def checked(campaign: Campaign, feeds: list[Feed], content: dict[str, Any]) -> dict[str, Any]:
-    """Add all violations to the campaign, and return the figures for the summary."""
-    truth, commands = Truth(feeds), campaign.noted.of("set", "update", "transaction")
+def checked(chaos: ChaosTest, feeds: list[Feed], content: dict[str, Any]) -> dict[str, Any]:
+    """Add all violations to the chaos test, and return the figures for the summary."""
+    truth, commands = Truth(feeds), chaos.noted.of("set", "update", "transaction")
     done = [Write(call.what["id"], call.value if call.kind != "update" else None) for call in commands if call.ok]
     refused = [call.what["id"] for call in commands if call.surely_not]
     wrong, unseen = check_writes(truth, done, refused)
-    campaign.violations += wrong + truth.violations + check_final(truth, content)
+    chaos.violations += wrong + truth.violations + check_final(truth, content)
     for feed in feeds:
-        campaign.violations += check_feed(feed, truth)
+        chaos.violations += check_feed(feed, truth)
     conflicts = sum(call.error == TransactionConflict.__name__ for call in commands)
     return {
         "commands": len(done),

@@ -1,6 +1,6 @@
-"""Loops that run in a node's process during a campaign, and the journal of their calls.
+"""Loops that run in a node's process during a chaos test, and the journal of their calls.
 
-The node's process calls `begin` when it has opened its dict (`Process(on_open=...)`). The campaign's module starts the
+The node's process calls `begin` when it has opened its dict (`Process(on_open=...)`). The test's module starts the
 loops in its own `begin`. The journal is a file, so it survives `kill -9`. It has one line before each call and one
 for its result. Times are `time.monotonic`, a clock that all processes of the machine share.
 """
@@ -69,8 +69,8 @@ class Work:
         try:
             loop(self, *arguments)
         except ClosedError:
-            pass  # the campaign has ended
-        except Exception:  # noqa: BLE001 -- the campaign reports it
+            pass  # the chaos test has ended
+        except Exception:  # noqa: BLE001 -- the chaos test reports it
             self.note("broken", traceback=traceback.format_exc())
 
     def stop(self, *, watchers: bool) -> list[str]:
@@ -125,7 +125,7 @@ _works: list[Work] = []
 
 
 def begin(d: ReplicatedDict[Any, Any], directory: str, module: str, arguments: dict[str, Any]) -> None:
-    """Start the loops of a campaign's module, with a journal in `directory`."""
+    """Start the loops of a chaos test's module, with a journal in `directory`."""
     _works.append(Work(d, directory, str(d.status().address)))
     import_module(module).begin(_works[-1], **arguments)
 

@@ -101,7 +101,7 @@ class Clients(Loops):
 
 
 def run(root: Path, *, seconds: float, seed: int, nodes: int = 3, plan: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the campaign and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
+    """Run the chaos test and return its summary. For `seconds` and `plan`, see `Faults.inject`."""
     outages: defaultdict[str, float] = defaultdict(float)  # by kind of fault: the longest time without any answer
     installed: dict[int, int] = {}  # number of installed snapshots by pid
     content: dict[str, Any] = {}

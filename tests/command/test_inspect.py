@@ -15,34 +15,18 @@ from typing import Any, Literal, get_args
 from unittest.mock import Mock
 
 import pytest
-from click.testing import CliRunner, Result
 
 from replidict import Options, ReplicatedDict
 from replidict.command.disk import _WORDS, described
-from replidict.command.main import main
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.protocol.peer_messages import Entry
-from replidict.storage import offline
 from replidict.storage.directory import FILE_NAME
 from tests.support.clusters import cluster, wait_until
-from tests.support.storage import FRAME, WAL, Rig, flip, image, put, rig, written
+from tests.support.command import inspect, on_disk, torn_in_the_middle, with_members
+from tests.support.storage import WAL, Rig, flip, image, put, written
 
 FOUNDERS = ("10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.3:7000")
-
-
-def inspect(path: Path, *options: str) -> Result:
-    return CliRunner().invoke(main, ["inspect", str(path), *options])
-
-
-def on_disk(path: Path) -> dict[str, tuple[bytes, int, int]]:
-    """Return the content, modification time and mode of everything in a directory."""
-    found = {}
-    for each in path.rglob("*"):
-        status = each.stat()
-        found[str(each)] = (each.read_bytes() if each.is_file() else b"", status.st_mtime_ns, status.st_mode)
-    return found
 
 
 @pytest.fixture
@@ -110,14 +94,6 @@ def test_it_shows_what_is_there(killed: Path) -> None:
     assert "log entries   1 to 3, the last of term 3" in text and "integrity     ok" in text
     assert re.search(r"state table   up to 0: 0 keys, revision 0\n +3 later log entries are not in it yet\n", text)
     assert text.splitlines()[-1].split() == ["3", "3", "unknown", "set", "'k'", "=", "2"]
-
-
-def with_members(disk: Path, *said: cmd.Configuration) -> None:
-    """Append these configurations to the log of this disk. They are not known to be committed."""
-    with rig(disk, founders=[offline.inspect(disk).identity.address]) as one:
-        for configuration in said:
-            one.log.append([Entry(one.log.last_index + 1, one.log.last_term, cmd.encode(configuration))])
-        one.store.commit()
 
 
 def test_a_changed_membership(killed: Path) -> None:
@@ -265,20 +241,6 @@ def test_other_entries_are_described() -> None:
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
     composed = {cmd.Update, cmd.Transact, cmd.Expiring, cmd.Fenced}
     assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
-
-
-def torn_in_the_middle(path: Path, durability: Literal["fsync", "process"], **arguments: Any) -> Path:
-    """Return the directory of a killed node whose write-ahead log has a damaged frame in the middle.
-
-    A power failure can cause this if commits are not synced: later frames reach the disk, and an earlier one
-    doesn't."""
-    with ReplicatedDict[str, int](path, options=Options(durability=durability), **arguments) as d:
-        for number in range(40):
-            d[f"key {number}"] = number
-        torn = Path(shutil.copytree(path, path.with_name("torn")))
-    frames = len(written((torn / WAL).read_bytes())) // FRAME
-    flip(torn / WAL, 32 + FRAME * (frames // 2) + 100, 3)
-    return torn
 
 
 @pytest.mark.parametrize("opened", ["process", "fsync"])

@@ -21,11 +21,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import click
 import pytest
-from click.testing import CliRunner, Result
 from hypothesis import assume, given
 
 from replidict import Options, ReplicatedDict, SecurityError
@@ -41,10 +40,19 @@ from replidict.options import MiB
 from replidict.protocol.client_messages import StatusAnswer
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport import admission
-from tests.machine.test_codec import same, values
-from tests.server.test_client import without_a_quorum
-from tests.support.clusters import Dict, cluster, free_addresses, leader_of, open_member, wait_until, wire_of
+from tests.support.clusters import (
+    Dict,
+    cluster,
+    free_addresses,
+    leader_of,
+    open_member,
+    wait_until,
+    wire_of,
+    without_a_quorum,
+)
+from tests.support.command import out, run
 from tests.support.serving import COMMAND, environment
+from tests.support.values import same, values
 from tests.support.wire import SECRET, Certificates
 
 pytestmark = pytest.mark.slow
@@ -58,20 +66,6 @@ def nodes(tmp_path: Path) -> Iterator[list[Dict]]:
 
 
 KEY = "k"
-
-
-def run(node: Dict | str, *arguments: str | Path, given: bytes | IO[bytes] | None = None, **settings: str) -> Result:
-    """Run the command in this process, with `node` as the node to talk to."""
-    address = node if isinstance(node, str) else str(node.status().address)
-    words = [str(each) for each in arguments]
-    return CliRunner(env={"REPLIDICT_NODE": address} | settings).invoke(main, words, input=given)
-
-
-def out(node: Dict | str, *arguments: str | Path, **how: Any) -> str:
-    """The standard output of a command that must succeed."""
-    done = run(node, *arguments, **how)
-    assert done.exit_code == 0, done.output
-    return done.stdout
 
 
 # -- literals -------------------------------------------------------------------------------------------------------

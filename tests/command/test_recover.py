@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 from typing_extensions import override
 
 from replidict import HistoryLost, RemovedError, ReplicatedDict, Versioned
@@ -22,13 +22,9 @@ from replidict.machine import commands as cmd
 from replidict.storage import offline, schema
 from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, SUPERSEDED
-from tests.command.test_inspect import inspect, on_disk, torn_in_the_middle, with_members
 from tests.support.clusters import cluster, free_addresses
+from tests.support.command import inspect, on_disk, recover, torn_in_the_middle, with_members
 from tests.support.storage import WAL, Failing, Rig, image, put, written
-
-
-def recover(*arguments: Path | str, answer: str | None = None) -> Result:
-    return CliRunner().invoke(main, ["recover", *map(str, arguments)], input=answer)
 
 
 def but_for_the_lock(path: Path) -> dict[str, Any]:

@@ -33,10 +33,9 @@ from replidict.protocol import client_messages as msg
 from replidict.server import request_handler
 from replidict.transport import admission, handshake
 from replidict.version import Release
-from tests.command.test_online import out, run
-from tests.machine.test_codec import keys, same, values
-from tests.server.test_client import client_of
-from tests.support.clusters import Dict, cluster, wait_until, wire_of
+from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
+from tests.support.command import out, run
+from tests.support.values import keys, same, values
 
 
 @pytest.fixture

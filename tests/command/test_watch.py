@@ -22,8 +22,8 @@ from replidict.machine.codec import decode, decode_key, encode, encode_key
 from replidict.protocol.client_messages import EncodedEvent, EventsAnswer, WatchRequest
 from replidict.security import security_for
 from replidict.server import request_handler
-from tests.command.test_online import run
 from tests.support.clusters import Dict, cluster, credentials, free_addresses, leader_of, open_member, wait_until
+from tests.support.command import run
 from tests.support.serving import COMMAND, environment
 
 

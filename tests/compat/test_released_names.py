@@ -1,6 +1,6 @@
 """Programs written for an earlier release keep working, because every name that it had is still there.
 
-`tests/compat/data/RELEASE/` contains the names of a release and some pickled objects. `tests/compat/released_names.py` wrote them
+`tests/compat/data/RELEASE/` contains the names of a release and some pickled objects. `released_names.py` wrote them
 when the release was published, and they never change.
 """
 

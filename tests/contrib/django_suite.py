@@ -1,4 +1,6 @@
-"""Runs Django's tests of cache backends on `ReplidictCache`: `python -m tests.contrib.django_suite FOLDER PICKLE DIRECTORY`.
+"""Runs Django's tests of cache backends on `ReplidictCache`.
+
+    python -m tests.contrib.django_suite FOLDER PICKLE DIRECTORY
 
 FOLDER contains the tests of a release of Django. PICKLE is "pickle" or "plain". DIRECTORY is that of the cache.
 """

@@ -7,10 +7,13 @@ releases, but not in their wheels.
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import xml.etree.ElementTree as ET
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -64,6 +67,21 @@ def outcome(process: subprocess.Popen[str]) -> dict[str, Any]:
     assert out, err
     found: dict[str, Any] = json.loads(out.splitlines()[-1])
     return found | {"text": out + err}
+
+
+def results_of(package: str, root: Path, *arguments: str, below: str = "") -> list[tuple[str, str]]:
+    """Run a package's own tests with its adapter, in an empty directory. Returns the same as `run_tests`."""
+    folder = folder_with_tests_of(package) / below
+    shutil.copy(Path(__file__).with_name(f"{package}_suite.py"), root / "test_suite.py")
+    return run_tests(root, "test_suite.py", *arguments, PYTHONPATH=str(folder))
+
+
+def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str, str]]:
+    """Run tests in another process. Returns each test's name with its messages, which are empty if it passed."""
+    command = [sys.executable, "-m", "pytest", "-q", "--junitxml=result.xml", *arguments]
+    subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, timeout=300)
+    cases = ET.parse(root / "result.xml").iter("testcase")
+    return [(str(case.get("name")), "".join(case.itertext())) for case in cases]
 
 
 if __name__ == "__main__":

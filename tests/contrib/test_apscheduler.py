@@ -36,7 +36,7 @@ from replidict import (
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.testing import Cluster, fail_next
-from tests.contrib.test_opened import results_of
+from tests.contrib.foreign_suites import results_of
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from flask_session import Session  # type: ignore[import-untyped]
 from replidict import ReplicatedDict
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.testing import Cluster
-from tests.contrib.test_opened import close_dicts as close_dicts
-from tests.contrib.test_opened import results_of
+from tests.contrib.foreign_suites import results_of
+from tests.support.adapters import close_dicts as close_dicts
 
 pytestmark = pytest.mark.slow
 

@@ -12,9 +12,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from replidict import Options
 from replidict.contrib.django import ReplidictCache
-from tests.api.test_dict import in_threads
 from tests.contrib.foreign_suites import folder_with_tests_of, outcome, run
-from tests.contrib.test_opened import close_dicts as close_dicts
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.concurrency import in_threads
 
 pytestmark = pytest.mark.slow
 

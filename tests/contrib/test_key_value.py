@@ -18,7 +18,7 @@ from replidict import Options, ReplicatedDict
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.opened import close_all
 from replidict.testing import Cluster
-from tests.contrib.test_opened import close_dicts as close_dicts
+from tests.support.adapters import close_dicts as close_dicts
 
 pytestmark = pytest.mark.slow
 

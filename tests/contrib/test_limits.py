@@ -22,9 +22,10 @@ from limits.storage import storage_from_string
 from replidict import Options, ReplicatedDict
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.testing import Cluster
-from tests.contrib.test_opened import Unreadable, results_of
-from tests.contrib.test_opened import close_dicts as close_dicts
+from tests.contrib.foreign_suites import results_of
+from tests.support.adapters import close_dicts as close_dicts
 from tests.support.clusters import wait_until
+from tests.support.values import Unreadable
 
 pytestmark = pytest.mark.slow
 

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import doctest
-import os
 import pickle
-import shutil
-import subprocess
-import sys
 import threading
 import time
-import xml.etree.ElementTree as ET
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,17 +19,16 @@ from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
-from replidict.contrib.opened import close_all
 from replidict.contrib.prometheus import Collector
 from replidict.testing import Cluster
-from tests.contrib.foreign_suites import folder_with_tests_of
-from tests.support.clusters import free_addresses, wait_until
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.clusters import QUICK, free_addresses, wait_until
+from tests.support.values import Unreadable
 
 pytestmark = pytest.mark.slow
 
 Make = Callable[..., object]
 
-QUICK = Options(durability="process")
 
 MAKERS: list[Make] = [
     ReplidictCache,
@@ -43,28 +37,6 @@ MAKERS: list[Make] = [
     lambda path, **arguments: AsyncReplidictStorage(f"async+replidict:{path}", **arguments),
 ]
 each_adapter = pytest.mark.parametrize("make", MAKERS, ids=["cachelib", "key_value", "limits", "limits.aio"])
-
-
-@pytest.fixture(autouse=True)
-def close_dicts() -> Iterator[None]:
-    """Close what the adapters of the test have opened."""
-    yield
-    close_all()
-
-
-def results_of(package: str, root: Path, *arguments: str, below: str = "") -> list[tuple[str, str]]:
-    """Run a package's own tests with its adapter, in an empty directory. Returns the same as `run_tests`."""
-    folder = folder_with_tests_of(package) / below
-    shutil.copy(Path(__file__).with_name(f"{package}_suite.py"), root / "test_suite.py")
-    return run_tests(root, "test_suite.py", *arguments, PYTHONPATH=str(folder))
-
-
-def run_tests(root: Path, *arguments: str, **environment: str) -> list[tuple[str, str]]:
-    """Run tests in another process. Returns each test's name with its messages, which are empty if it passed."""
-    command = [sys.executable, "-m", "pytest", "-q", "--junitxml=result.xml", *arguments]
-    subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, timeout=300)
-    cases = ET.parse(root / "result.xml").iter("testcase")
-    return [(str(case.get("name")), "".join(case.itertext())) for case in cases]
 
 
 @pytest.mark.parametrize("adapter", [ReplidictCache, ReplidictJobStore, ReplidictStorage, ReplidictStore, Collector])
@@ -103,16 +75,6 @@ def test_different_arguments(tmp_path: Path) -> None:
     assert ReplidictCache(path=tmp_path, options=QUICK, timeout=10, share=True).get("k") == 1
     with pytest.raises(ValueError, match="different arguments: give the same timeout, secret everywhere"):
         ReplidictCache(path=tmp_path, options=QUICK, timeout=5, secret="not to be shown").get("k")
-
-
-class Unreadable:
-    """A codec that can't decode anything."""
-
-    def encode(self, value: object) -> bytes:
-        return repr(value).encode()
-
-    def decode(self, data: bytes) -> Any:
-        raise ValueError("no such key of the vault")
 
 
 def test_errors_show_no_key(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from tooz.coordination import CoordinationDriver, get_coordinator
 from replidict import NotCommitted, OutcomeUnknown
 from replidict.testing import fail_next
 from replidict.testing.cluster import free_addresses
-from tests.contrib.test_opened import run_tests
+from tests.contrib.foreign_suites import run_tests
 from tests.support.clusters import wait_until
 
 pytestmark = pytest.mark.slow

@@ -19,9 +19,8 @@ from kubernetes_validate import validate
 
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.server.open_node import REVOKE_TIMEOUT
-from tests.http.test_serve import is_ready, ports
 from tests.support.clusters import wait_until
-from tests.support.serving import ROOT, Serve, all_closed, code, curl, run
+from tests.support.serving import ROOT, Serve, all_closed, code, curl, is_ready, ports, run
 
 pytestmark = pytest.mark.slow
 

@@ -28,7 +28,7 @@ import replidict
 from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
 from replidict.aio import async_dict, coordination, queues, watch
-from tests.docs.test_pages import LOOPBACK
+from tests.support.pages import LOOPBACK
 
 CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
 

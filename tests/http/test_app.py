@@ -24,7 +24,6 @@ from replidict.machine.codec import encode, encode_key
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import BASE, assert_problem, client_of, path_of
 from tests.support.http import client as client
-from tests.support.http import d as d
 
 # -- values ---------------------------------------------------------------------------------------------------------
 

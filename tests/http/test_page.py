@@ -21,7 +21,6 @@ from tests.support.clusters import Dict, cluster, leader_of, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving
 from tests.support.http import client as client
-from tests.support.http import d as d
 from tests.support.http import port as port
 
 FILES = {each.name: each.read_text() for each in files("replidict.http").joinpath("static").iterdir()}

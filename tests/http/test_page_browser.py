@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,19 +15,14 @@ from urllib.parse import urlsplit
 
 import pytest
 from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 
 from replidict import ReplicatedDict
-from tests.http.test_serve import leader_of, three
+from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
 from tests.support.clusters import Dict, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
-from tests.support.http import d as d
 from tests.support.http import port as port
-from tests.support.serving import status
-
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-DRIVER = shutil.which("chromedriver")
+from tests.support.serving import leader_of, status, three
 
 pytestmark = [
     pytest.mark.slow,
@@ -85,21 +79,6 @@ class Browser:
         messages = [json.loads(entry["message"])["message"] for entry in self._log("performance")]
         urls = [each["params"]["request"]["url"] for each in messages if each["method"] == "Network.requestWillBeSent"]
         return {urlsplit(url).netloc for url in urls}
-
-
-@contextmanager
-def chromium_runs() -> Iterator[webdriver.Chrome]:
-    """Run the installed Chromium without a window. Selenium must not search the network for another one."""
-    options = webdriver.ChromeOptions()
-    options.binary_location = str(CHROMIUM)
-    for argument in ("headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "window-size=1200,900"):
-        options.add_argument(f"--{argument}")
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
-    driver = webdriver.Chrome(options=options, service=Service(DRIVER))
-    try:
-        yield driver
-    finally:
-        driver.quit()
 
 
 @pytest.fixture(scope="module")

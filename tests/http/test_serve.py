@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import resource
@@ -10,7 +9,7 @@ import signal
 import socket
 import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -24,34 +23,23 @@ from replidict import Options
 from replidict.command.main import main
 from replidict.http import server
 from replidict.storage.directory import FILE_NAME
-from tests.support.clusters import free_addresses, wait_until
-from tests.support.serving import COMMAND, Serve, all_closed, code, curl, environment, run, status
+from tests.support.clusters import wait_until
+from tests.support.serving import (
+    COMMAND,
+    Serve,
+    all_closed,
+    code,
+    curl,
+    environment,
+    is_ready,
+    leader_of,
+    ports,
+    run,
+    status,
+    three,
+)
 
 pytestmark = pytest.mark.slow
-
-
-def ports(count: int) -> list[str]:
-    return [address.rpartition(":")[2] for address in free_addresses(count)]
-
-
-@contextmanager
-def three(root: Path, raft: Sequence[str] = (), http: Sequence[str] = ()) -> Iterator[tuple[list[Serve], list[str]]]:
-    """Start three nodes, one that founds the cluster and two that join, and wait until all are voters. Yields the nodes
-    and their URLs. Without `raft` and `http`, they use free ports."""
-    raft, http = raft or ports(3), http or ports(3)
-    ways = ["--bootstrap", *[f"--join localhost:{raft[0]}"] * 2]
-    nodes = [
-        Serve(root, f"node{n + 1}", *f"--addr localhost:{raft[n]} --http :{http[n]} {ways[n]}".split())
-        for n in range(3)
-    ]
-    with all_closed(nodes):
-        for node in nodes:
-            node.start()
-        urls = [f"http://localhost:{port}" for port in http]
-        for url in urls:
-            is_ready(url)
-        wait_until(lambda: all(m["voter"] for m in members(urls[0])), "all have a vote", 60)
-        yield nodes, urls
 
 
 @contextmanager
@@ -62,28 +50,6 @@ def solo(root: Path, *arguments: str, host: str = "") -> Iterator[tuple[Serve, i
     with all_closed([node]):
         node.start()
         yield node, int(raft), f"http://127.0.0.1:{http}"
-
-
-def members(url: str) -> list[dict[str, object]]:
-    return list(json.loads(curl(f"{url}/members"))["members"])
-
-
-def is_ready(url: str) -> None:
-    """Wait until this node is ready."""
-    wait_until(lambda: code(f"{url}/readyz") == 200, f"{url} is ready", 60)
-
-
-def leader_of(urls: list[str]) -> int:
-    """Wait until all running nodes agree on a leader, and return its number."""
-    found: list[int] = []
-
-    def agreed() -> bool:
-        states = [status(url) for url in urls]
-        found[:] = [number for number, state in enumerate(states) if state.get("is_leader")]
-        return len(found) == 1 and len({state["leader"] for state in states if state}) == 1
-
-    wait_until(agreed, "all nodes agree on a leader")
-    return found[0]
 
 
 def reads(url: str, key: str, value: str) -> None:

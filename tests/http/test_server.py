@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import http.client
 import json
 import logging
 import select
 import socket
 import threading
 import time
-from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -20,87 +17,12 @@ import pytest
 from replidict import ReplidictError, SecurityError
 from replidict.http import limits, server
 from replidict.http.app import asgi
-from replidict.http.problems import PROBLEMS, Problem
+from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, check_protected, listening, token_of
 from replidict.logging_thread import LogThrottle
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
-from tests.support.http import OPTIONS, path_of, serving
-from tests.support.http import d as d
+from tests.support.http import OPTIONS, Client, clients, path_of, request, serving
 from tests.support.http import port as port
-
-
-class Client:
-    """A connection that sends raw bytes and reads responses one by one."""
-
-    def __init__(self, port: int, sent: bytes = b"", *, receive_buffer: int | None = None) -> None:
-        """Connect to the server, and send the first bytes."""
-        self.socket = socket.socket()
-        if receive_buffer is not None:
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
-        self.socket.settimeout(60)
-        self.socket.connect(("127.0.0.1", port))
-        self._file = self.socket.makefile("rb")
-        if sent:
-            self.send(sent)
-
-    def __enter__(self) -> Client:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._file.close()
-        self.socket.close()
-
-    def send(self, data: bytes) -> None:
-        self.socket.sendall(data)
-
-    def answer(self) -> tuple[int, bytes]:
-        return self._answer()[::2]
-
-    def problem(self) -> str:
-        """Read the next response, which must be a problem, and return its type without `urn:replidict:`."""
-        status, headers, content = self._answer()
-        body = json.loads(content)
-        assert headers["content-type"] == "application/problem+json"
-        name = str(body["type"]).removeprefix("urn:replidict:")
-        assert (body["status"], body["title"]) == PROBLEMS[name]
-        assert status == body["status"]
-        return name
-
-    def _answer(self) -> tuple[int, dict[str, str], bytes]:
-        status = 100
-        while status == 100:
-            lines = [line.decode().rstrip() for line in iter(self._file.readline, b"\r\n") if line or self._over()]
-            status = int(lines[0].split()[1])
-        headers = dict(line.lower().split(": ", 1) for line in lines[1:])
-        return status, headers, self._file.read(int(headers.get("content-length", 0)))
-
-    def _over(self) -> bool:
-        raise ConnectionError("the server has hung up")
-
-    def ends(self) -> None:
-        """Read until the server closes or resets the connection."""
-        with suppress(ConnectionError):
-            while self._file.read1():
-                pass
-
-
-@contextmanager
-def clients(port: int, requests: Collection[bytes]) -> Iterator[list[Client]]:
-    """Open a connection for each request, and send all requests before any response is read."""
-    with ExitStack() as stack:
-        found = [stack.enter_context(Client(port)) for _ in requests]
-        for client, each in zip(found, requests, strict=True):
-            client.send(each)
-        yield found
-
-
-def request(
-    port: int, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
-) -> tuple[int, bytes]:
-    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as client:
-        client.request(method, path, body, headers or {})
-        response = client.getresponse()
-        return response.status, response.read()
 
 
 def put(path: str, body: bytes = b"", *headers: str, length: int | None = None) -> bytes:

@@ -11,13 +11,11 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.http import server, streams
-from tests.contrib.test_opened import Unreadable
-from tests.http.test_server import clients, request
 from tests.support.clusters import Dict, wait_until
 from tests.support.event_source import EventSource
-from tests.support.http import OPTIONS, serving
-from tests.support.http import d as d
+from tests.support.http import OPTIONS, clients, request, serving
 from tests.support.http import port as port
+from tests.support.values import Unreadable
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import Any
 from unittest import mock
 
@@ -16,11 +15,9 @@ from hypothesis import strategies as st
 from replidict.machine import commands as cmd
 from replidict.machine import key_map
 from replidict.machine.codec import decode, encode, encode_key
-from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.node.reads import pairs_in_order
-from tests.machine.test_state_machine import apply_next, opened, reloaded, results
-from tests.machine.test_transactions import inc
+from tests.support.state_machine import Log, inc
 from tests.support.storage import put
 
 KEYS = ["a", "b", "c"]
@@ -29,40 +26,6 @@ REQUESTS = list(range(6))
 NAMES = {"lock": 0, "pool": 2}  # the number of permits, or 0 for a lock
 
 Operation = tuple[Any, ...]
-
-
-class Log:
-    """A state machine that applies one operation at a time, and can be stored and loaded like that of a node."""
-
-    def __init__(self) -> None:
-        self.machine = opened()
-
-    def _take_changes(self) -> Changes:
-        self.changes = changes = self.machine.take_changes()
-        told = [*chain(*self.machine.take_events())]
-        if not changes.cleared and not changes.deleted:
-            assert told == changes.rows
-        self.expired = {change.revision for change in told if change.kind == "expire"}
-        return changes
-
-    def perform(self, operation: cmd.Operation) -> cmd.Result:
-        last = self.machine.sessions[1].sequence
-        found = results(self.machine, cmd.encode(cmd.TimedBatch(1, last + 1, last, [operation])))
-        self._take_changes()
-        assert isinstance(found, list)
-        return found[0]
-
-    def tick(self, milliseconds: int) -> Changes:
-        apply_next(self.machine, cmd.encode(cmd.Tick(milliseconds)))
-        return self._take_changes()
-
-    def reload(self) -> None:
-        """Load what was stored into a new state machine."""
-        self.machine = reloaded(self.machine)
-
-    @property
-    def map(self) -> dict[Any, Any]:
-        return {key: decode(item.value) for key, item in self.machine.items.items()}
 
 
 @dataclass

@@ -16,12 +16,12 @@ from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.outcomes import Item, Session
 from replidict.machine.state_machine import StateMachine
-from tests.machine.test_state_machine import _histories, do, opened, reloaded, replay
+from tests.support.state_machine import do, histories, opened, reloaded, replay
 from tests.support.storage import put
 
 
 @settings(max_examples=60)
-@given(_histories(), st.lists(st.integers(0, 30), max_size=4), st.randoms())
+@given(histories(), st.lists(st.integers(0, 30), max_size=4), st.randoms())
 def test_the_digest_depends_on_the_state_alone(history: list[bytes], cuts: list[int], order: Random) -> None:
     """A state always has the same digest: applied at once or in parts, with other digests in between, loaded, or loaded
     and then applied further, and however many rows are hashed at a time."""

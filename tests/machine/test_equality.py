@@ -22,7 +22,7 @@ from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.decoding import MAX_DEPTH
 from replidict.machine.equality import equal, key_at, place, place_of
-from tests.api.test_dict import in_threads
+from tests.support.concurrency import in_threads
 
 _offsets = st.sampled_from([0, 1, 3600, -1800]).map(lambda s: dt.timezone(dt.timedelta(seconds=s)))
 _leaves = st.one_of(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import chain
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -12,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replidict import ReplicatedDict
 from replidict.machine import commands as cmd
 from replidict.machine import key_map
 from replidict.machine.codec import encode, encode_key
@@ -21,16 +19,9 @@ from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.node import reads
 from replidict.node.reads import keys_in_order, pairs_in_order, within_a_step
-from tests.api.test_dict import QUICK
-from tests.machine.test_state_machine import do, holding, opened, perform
 from tests.support.clusters import Dict
+from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put
-
-
-@pytest.fixture
-def d(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "d", options=QUICK) as opened:
-        yield opened
 
 
 def held(machine: StateMachine) -> tuple[list[str], list[bytes]]:

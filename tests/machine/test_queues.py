@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.queues import NUMBER_LIMIT, UNSEEN, key_of
-from tests.machine.test_coordination import Log
-from tests.machine.test_state_machine import perform, reloaded
+from tests.support.state_machine import Log, perform, reloaded
 from tests.support.storage import put
 
 PREFIX = "jobs/"

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 import sys
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable
 from decimal import Decimal
 from itertools import chain
-from random import Random
 from types import FrameType
 from typing import Any
 from unittest import mock
@@ -22,72 +21,24 @@ from replidict.errors import EncodingError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes, state_machine
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
-from replidict.machine.outcomes import BatchApplied, Changes, Item, Outcome, Refusal, Session, SessionOpened
+from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import log as compaction
 from replidict.storage import state_table
+from tests.support.state_machine import (
+    NONCE,
+    apply_next,
+    batch,
+    do,
+    histories,
+    holding,
+    opened,
+    perform,
+    replay,
+    results,
+)
 from tests.support.storage import Rig, in_memory, put
-
-NONCE = b"n" * 16
-
-
-def opened(sessions: int = 1) -> StateMachine:
-    """Return a state machine with this many sessions. Their ids are 1, 2, ..."""
-    machine = StateMachine(DEFAULT_CODEC)
-    for index in range(1, sessions + 1):
-        machine.apply(index, cmd.encode(cmd.OpenSession(NONCE)))
-    return machine
-
-
-def batch(sequence: int, *operations: cmd.Operation, session: int = 1, acknowledged: int = 0) -> bytes:
-    return cmd.encode(cmd.Batch(session, sequence, acknowledged, list(operations)))
-
-
-def apply_next(machine: StateMachine, command: bytes) -> Outcome:
-    return machine.apply(machine.applied_index + 1, command)
-
-
-def results(machine: StateMachine, command: bytes) -> list[cmd.Result] | Refusal:
-    """Apply a batch, and return its results."""
-    outcome = apply_next(machine, command)
-    assert isinstance(outcome, BatchApplied)
-    return outcome.results
-
-
-def do(machine: StateMachine, operation: cmd.Operation) -> cmd.Result:
-    """Apply one operation, and return its result."""
-    return perform(machine, operation)[0]
-
-
-def perform(machine: StateMachine, *operations: cmd.Operation) -> list[cmd.Result]:
-    """Apply the next batch of the first session, and return its results."""
-    last = machine.sessions[1].sequence
-    found = results(machine, batch(last + 1, *operations, acknowledged=last))
-    assert isinstance(found, list)
-    return found
-
-
-def holding(*operations: cmd.Operation) -> StateMachine:
-    """Return a state machine that has applied these operations as its first batch."""
-    machine = opened()
-    perform(machine, *operations)
-    return machine
-
-
-def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine:
-    """Return a new machine with the state of `machine`. With `order`, sessions and named rows are shuffled first."""
-    again = StateMachine(DEFAULT_CODEC)
-    rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
-    sessions, kept = list(machine.sessions.items()), list(machine.kept.items())
-    if order is not None:
-        order.shuffle(sessions)
-        order.shuffle(kept)
-    again.load(
-        rows, sessions, index=machine.applied_index, revision=machine.revision,
-        next_position=machine.next_position, kept=kept,
-    )  # fmt: skip
-    return again
 
 
 def everything(machine: StateMachine) -> tuple[Any, ...]:
@@ -142,78 +93,6 @@ def content(machine: StateMachine) -> tuple[Any, ...]:
 
 
 # -- random commands ------------------------------------------------------------------------------------------------
-
-_keys = st.sampled_from([1, True, 1.0, "a", "b", (1, "x"), (True, "x"), None]).map(encode_key)
-_values = st.sampled_from([0, 1, True, "v", [1], None]).map(encode)
-_garbage = st.one_of(st.binary(max_size=6), st.sampled_from([b"", b"\xc1", encode([1]), encode(float("nan")), b"\xc4"]))
-_any_keys = st.one_of(_keys, _keys, _keys, _garbage)
-_numbers = st.integers(0, 6)
-_increments = st.builds(cmd.Increment, _any_keys, st.one_of(_values, _garbage), _values)
-_operations: st.SearchStrategy[cmd.Operation] = st.one_of(
-    st.builds(cmd.Put, _any_keys, _values),
-    st.builds(cmd.Put, _keys, _values),
-    st.builds(cmd.Add, _any_keys, _values),
-    st.builds(cmd.SetDefault, _any_keys, _values),
-    st.builds(cmd.Delete, _any_keys),
-    st.builds(cmd.Pop, _any_keys),
-    st.builds(cmd.PopItem),
-    st.builds(cmd.Update, st.lists(st.tuples(_keys, _values), max_size=4)),
-    st.builds(cmd.Update, st.lists(st.tuples(_any_keys, _values), max_size=4)),
-    st.builds(cmd.Clear),
-    st.builds(cmd.DeletePrefix, st.sampled_from(["", "a", "b"])),
-    st.builds(cmd.CompareAndSet, _any_keys, st.one_of(_values, _garbage), _values),
-    _increments,
-    st.builds(cmd.IncrementExpiring, _any_keys, st.one_of(_values, _garbage), _values, st.integers(1, 9)),
-    st.builds(
-        cmd.Transact,
-        st.lists(st.tuples(_any_keys, st.none() | st.integers(0, 12)), max_size=1),
-        st.lists(
-            st.one_of(
-                st.builds(cmd.Put, _any_keys, _values),
-                st.builds(cmd.Delete, _keys),
-                _increments,
-                st.builds(cmd.Rewrite, _any_keys, _values),
-            ),
-            max_size=4,
-        ),
-        st.none() | st.integers(0, 12),
-    ),
-    st.builds(cmd.Replace, _any_keys, _values, st.integers(0, 12)),
-    st.builds(cmd.Remove, _any_keys, st.integers(0, 12), st.booleans()),
-    st.builds(cmd.Take, st.none() | _any_keys),
-)
-_commands = st.one_of(
-    st.builds(cmd.Batch, st.integers(1, 3), _numbers, _numbers, st.lists(_operations, max_size=5)).map(cmd.encode),
-    st.builds(cmd.OpenSession, st.just(NONCE)).map(cmd.encode),
-    st.just(cmd.NO_OP),
-    st.just(cmd.encode(cmd.Configuration(["a:1"], []))),
-)
-
-
-@st.composite
-def _histories(draw: st.DrawFn) -> list[bytes]:
-    """Commands that are mostly in sequence, with retries, gaps and nonsense in between."""
-    sequences = {1: 0, 2: 0, 3: 0}
-    history = [cmd.encode(cmd.OpenSession(NONCE))] * draw(st.integers(1, 3))
-    for _ in range(draw(st.integers(0, 25))):
-        if draw(st.integers(0, 4)) == 0:
-            history.append(draw(_commands))
-            continue
-        session = draw(st.integers(1, 3))
-        sequences[session] += 1
-        operations = draw(st.lists(_operations, min_size=1, max_size=4))
-        sequence = sequences[session]
-        history.append(batch(sequence, *operations, session=session, acknowledged=max(0, sequence - 3)))
-        if draw(st.integers(0, 4)) == 0:
-            history.append(history[-1])
-    return history
-
-
-def replay(history: Sequence[bytes], machine: StateMachine | None = None) -> StateMachine:
-    machine = StateMachine(DEFAULT_CODEC) if machine is None else machine
-    for command in history[machine.applied_index :]:
-        apply_next(machine, command)
-    return machine
 
 
 # -- unknown and malformed commands ---------------------------------------------------------------------------------
@@ -604,7 +483,7 @@ _steps = st.lists(st.tuples(st.integers(0, 6), st.integers(0, 3), _ends), max_si
 
 
 @settings(max_examples=60)
-@given(_histories(), _steps, st.integers(1, 4))
+@given(histories(), _steps, st.integers(1, 4))
 def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[Any], gather_entries: int) -> None:
     """The state table and the rest of the log give the same state as the whole log, whenever the table is updated and
     the node crashes or restarts."""
@@ -628,7 +507,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
 
 
 @settings(max_examples=40)
-@given(_histories(), st.lists(st.integers(0, 30), max_size=6))
+@given(histories(), st.lists(st.integers(0, 30), max_size=6))
 def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> None:
     """Changes that are taken in pieces and then merged equal those taken at once, and so do the digests."""
     machine, whole = StateMachine(DEFAULT_CODEC), replay(history)

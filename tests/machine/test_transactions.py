@@ -19,15 +19,11 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import DIGITS, add
-from tests.machine.test_state_machine import do, holding, opened
+from tests.support.state_machine import do, holding, inc, opened
 from tests.support.storage import put
 
 KEYS = ["a", "b", "c", 1, True]
 """`1` and `True` are the same key."""
-
-
-def inc(key: Any, by: Any = 1, default: Any = 0) -> cmd.Increment:
-    return cmd.Increment(encode_key(key), encode(by), encode(default))
 
 
 def content(machine: StateMachine) -> list[tuple[Any, Any, int]]:

@@ -22,8 +22,8 @@ from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, until
 from tests.support.clusters import Dict, free_addresses, open_member
+from tests.support.link import HIGH, LOW, End, refused
 from tests.support.wire import MODES, Certificates
-from tests.transport.test_wire import HIGH, LOW, End, refused
 
 
 @pytest.fixture(autouse=True)

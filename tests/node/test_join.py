@@ -28,10 +28,10 @@ from replidict.protocol.peer_messages import Change, Verdict
 from replidict.storage.directory import Directory
 from replidict.threads import Call
 from replidict.version import LEVEL
-from tests.server.test_client import client_of
 from tests.support.clusters import (
     STEADY,
     Dict,
+    client_of,
     cluster,
     free_addresses,
     host_of,

@@ -17,8 +17,8 @@ from replidict.machine.codec import encode_key
 from replidict.node.calls import write
 from replidict.node.proposals import Proposals
 from replidict.threads import Call
-from tests.api.test_dict import in_threads
 from tests.support.clusters import wait_until
+from tests.support.concurrency import in_threads
 
 
 class Codec:

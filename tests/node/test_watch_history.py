@@ -20,7 +20,7 @@ from replidict.machine.equality import place, place_of
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
 from replidict.node.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest
-from tests.machine.test_state_machine import apply_next, perform
+from tests.support.state_machine import apply_next, perform
 from tests.support.storage import put
 
 KEYS: list[Hashable] = ["a", "ab", "abc", "b", "", 1, True, 1.0, b"a", ("a", 1)]

@@ -16,12 +16,12 @@ from replidict.machine.outcomes import Outcome
 from replidict.raft import digest_comparison
 from replidict.raft.digest_comparison import DELAY, INTERVAL, DigestComparison
 from replidict.storage import schema
-from tests.raft.test_members import a_leader
 from tests.simulator.divergence_scenarios import STORIES
 from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import Scenario
 from tests.support.clusters import Dict, cluster, leader_of, wait_until
+from tests.support.raft_parts import a_leader
 
 
 def same_digest(nodes: list[Dict]) -> bool:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import pytest
 
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import (
     AddMember,
-    AppendReply,
     Change,
     ChangeReply,
     ChangeRequest,
@@ -21,7 +17,7 @@ from replidict.protocol.peer_messages import (
     TransferTo,
 )
 from replidict.raft.state import Configurations, MemberSet
-from tests.support.raft_parts import TIMEOUT, Parts, a_node, address
+from tests.support.raft_parts import TIMEOUT, Parts, a_leader, a_node, address
 
 
 def members(index: int, voters: str, learners: str = "") -> MemberSet:
@@ -30,24 +26,6 @@ def members(index: int, voters: str, learners: str = "") -> MemberSet:
 
 def entry(index: int, voters: str, learners: str = "") -> Entry:
     return Entry(index, 1, cmd.encode(members(index, voters, learners).configuration()))
-
-
-@contextmanager
-def a_leader(*, voters: str = "abc", away: str = "", committed: bool = True) -> Iterator[Parts]:
-    """Node `a` leads term 2, and has heard from all members that are not `away`. The first entry of its term is
-    committed, unless `committed` is false."""
-    with a_node("11", voters=voters) as a:
-        a.lead()
-        a.outbox.commit_and_send()
-        a.replication.send()
-        for peer in a.state.peers.values():
-            peer.connected = peer.address.removesuffix(":1") not in away
-            if peer.connected and committed:
-                a.replication.on_append_reply(peer, AppendReply(2, True, 3, round=1))
-        a.replication.advance_commit_index()
-        a.state.last_applied = a.state.commit_index
-        a.network.sent.clear()
-        yield a
 
 
 def ask(a: Parts, change: Change) -> list[tuple[str, str]]:

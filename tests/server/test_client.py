@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -41,7 +41,17 @@ from replidict.storage import snapshot
 from replidict.transport import admission, sockets
 from replidict.transport.framing import frame
 from replidict.version import THIS
-from tests.support.clusters import Dict, cluster, free_addresses, host_of, leader_of, wait_until, wire_of
+from tests.support.clusters import (
+    Dict,
+    client_of,
+    cluster,
+    free_addresses,
+    host_of,
+    leader_of,
+    wait_until,
+    wire_of,
+    without_a_quorum,
+)
 from tests.support.wire import MODES, Certificates, given
 
 
@@ -56,12 +66,6 @@ def node(tmp_path: Path) -> Iterator[Dict]:
 def client(node: Dict) -> Iterator[Client]:
     with client_of(node) as opened:
         yield opened
-
-
-def client_of(node: Dict, mode: Mode = "plain", certificates: Certificates | None = None, **how: Any) -> Client:
-    address = str(node.status().address)
-    security = security_for(address, None, None, False) if certificates is None else certificates.security(mode)
-    return Client(address, security=security, **how)
 
 
 def exercise(client: Client, node: Dict, name: str) -> None:
@@ -252,16 +256,6 @@ def exercise_anew(node: Dict) -> None:
 
 
 # -- waiting ----------------------------------------------------------------------------------------------------------
-
-
-@contextmanager
-def without_a_quorum(tmp_path: Path) -> Iterator[Dict]:
-    with cluster(tmp_path) as nodes:
-        nodes[0]["key"] = "value"
-        for node in nodes[1:]:
-            node.close()
-        wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
-        yield nodes[0]
 
 
 def under_way(node: Dict) -> int:

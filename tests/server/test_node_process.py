@@ -17,8 +17,8 @@ import pytest
 
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.server import node_process, shared_node
-from tests.support.clusters import Dict, free_addresses, wait_until
-from tests.support.share import QUICK, is_free, kill_node, node_processes, opened, running
+from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
+from tests.support.share import is_free, kill_node, node_processes, opened, running
 
 pytestmark = pytest.mark.slow
 

@@ -41,8 +41,8 @@ from replidict.server import attached_processes
 from replidict.server.attached_processes import AttachedProcesses
 from replidict.transport import unix
 from replidict.transport.framing import frame
-from tests.api.test_lifecycle import in_child, run
 from tests.support.clusters import Dict, free_addresses, wait_until
+from tests.support.concurrency import in_child, run
 from tests.support.processes import stop
 from tests.support.share import count, kept, kill_node, opened, running, served, worker
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,33 +17,25 @@ from replidict.api.internals import let_attach
 from replidict.node import proposals
 from replidict.node.attached_copy import HostConnection
 from replidict.server import attached_processes
-from replidict.threads import Latch, clock
-from tests.support.clusters import Dict, cluster, credentials, host_of, leader_of, node_of, wait_for_leader, wait_until
-from tests.support.share import QUICK, opened, served
+from replidict.threads import clock
+from tests.support.clusters import (
+    QUICK,
+    Dict,
+    cluster,
+    credentials,
+    host_of,
+    leader_of,
+    node_of,
+    standing_still,
+    wait_for_leader,
+    wait_until,
+)
+from tests.support.share import opened, served
 
 pytestmark = pytest.mark.slow
 
 LONG = 60.0
 MIB = 2**20
-
-
-@contextmanager
-def standing_still(d: Dict, meanwhile: Callable[[], object] | None = None) -> Iterator[None]:
-    """Block the thread of this dict's node. It only calls `meanwhile`, every millisecond."""
-    begun, over = Latch(), Latch()
-
-    def stand() -> None:
-        begun.set()
-        while meanwhile is not None and not over.wait(0.001):
-            meanwhile()
-        over.wait()
-
-    d._host.node.call(stand)
-    begun.wait()
-    try:
-        yield
-    finally:
-        over.set()
 
 
 def attached_to(d: Dict) -> Dict:

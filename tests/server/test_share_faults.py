@@ -32,11 +32,10 @@ from replidict.storage import directory
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
-from tests.api.test_lifecycle import raised_by
-from tests.server.test_share_cluster import standing_still
-from tests.support.clusters import Dict, free_addresses, no_descriptor_left, node_of, wait_until
+from tests.support.clusters import QUICK, Dict, free_addresses, no_descriptor_left, node_of, standing_still, wait_until
+from tests.support.concurrency import raised_by
 from tests.support.processes import stop
-from tests.support.share import QUICK, WITHIN, count, kept, opened, running, served, worker
+from tests.support.share import WITHIN, count, kept, opened, running, served, worker
 
 pytestmark = pytest.mark.slow
 

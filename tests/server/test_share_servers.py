@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from replidict import ReplicatedDict, ReplidictError
-from tests.api.test_lifecycle import run
 from tests.chaos import servers
 from tests.chaos.workers import HostOfWorkers
 from tests.support.clusters import free_addresses, wait_until
+from tests.support.concurrency import run
 from tests.support.serving import COMMAND, Serve, all_closed
 from tests.support.share import running
 

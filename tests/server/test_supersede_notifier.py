@@ -18,9 +18,9 @@ from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.raft import elections
 from replidict.server import supersede_notifier
-from tests.api.test_lifecycle import in_child
-from tests.command.test_recover import recover
 from tests.support.clusters import Dict, cluster, free_addresses, host_of, leader_of, wait_until, wire_of
+from tests.support.command import recover
+from tests.support.concurrency import in_child
 from tests.support.wire import Certificates, given
 
 pytestmark = pytest.mark.slow

@@ -12,12 +12,11 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
 from replidict.testing.simulator.loop import Violation
-from tests.simulator.mutants import GUARDS, STORY_OPTIONS, Guard, without
+from tests.simulator.mutants import MUTANTS, STORY_OPTIONS, Mutant, without
 from tests.simulator.run_under_faults import Result, new_cluster, simulate
 
 BROKEN = re.compile(r"^(TypeError|AttributeError|NameError|KeyError):", re.MULTILINE)
-"""Errors which show that a guard's replacement no longer fits the package's code. They don't count as finding the
-guard."""
+"""Errors which show that a mutant no longer fits the package's code. They don't count as detecting it."""
 
 
 def run_seeds(seeds: Iterable[int], jobs: int, **settings: object) -> Iterator[Result]:
@@ -76,43 +75,43 @@ def show(result: Result, lines: int) -> str:
     )
 
 
-def find(guard: Guard, first: int | None = None) -> tuple[str, int | None]:
-    """Return what detects that a guard is missing, and how many seeds that took, or None if nothing detects it.
+def find(mutant: Mutant, first: int | None = None) -> tuple[str, int | None]:
+    """Return what detects a mutant, and how many seeds that took, or None if nothing detects it.
 
     The seed `first` is tried before the others, to save time.
     """
-    if guard.scenario is not None:
-        with without(guard.name), new_cluster(1, guard.nodes, STORY_OPTIONS) as cluster:
+    if mutant.scenario is not None:
+        with without(mutant.name), new_cluster(1, mutant.nodes, STORY_OPTIONS) as cluster:
             try:
-                guard.scenario(cluster)
+                mutant.scenario(cluster)
             except Violation as violation:
-                return f"story: {guard.scenario.__name__.replace('_', ' ')} ({violation.invariant})", 0
+                return f"story: {mutant.scenario.__name__.replace('_', ' ')} ({violation.invariant})", 0
         return "nothing", None
-    for seed in [*([] if first is None else [first]), *range(guard.within)]:
-        result = simulate(seed, changing=guard.changing, without=guard.name)
+    for seed in [*([] if first is None else [first]), *range(mutant.within)]:
+        result = simulate(seed, changing=mutant.changing, without=mutant.name)
         if result.violation is not None:
             if BROKEN.search(result.violation.what):
                 raise RuntimeError(
-                    f"the product has changed, and taking out {guard.name} breaks it: {result.violation}"
+                    f"the product has changed, and taking out {mutant.name} breaks it: {result.violation}"
                 )
             return f"simulator: {result.violation.invariant}", seed + 1
     return "nothing", None
 
 
 def table(names: list[str], jobs: int) -> Iterator[str]:
-    """Yield the lines of a table: what goes wrong without each guard, and what detects that it is missing."""
-    yield "| Guard | Stands for | Without it | Found by | Seeds |"
+    """Yield the lines of a table: what goes wrong with each mutant, and what detects it."""
+    yield "| Mutant | Removes | Consequence | Found by | Seeds |"
     yield "|---|---|---|---|---|"
-    guards = [GUARDS[name] for name in names]
+    mutants = [MUTANTS[name] for name in names]
     with ProcessPoolExecutor(jobs) as pool:
         for name, (by, seeds) in zip(names, pool.map(_find_by_name, names), strict=True):
-            guard = next(guard for guard in guards if guard.name == name)
-            count = "not found" if seeds is None else "-" if guard.scenario is not None else f"{seeds}"
-            yield f"| `{name}` | {guard.row} | {guard.prevents} | {by} | {count} |"
+            mutant = next(mutant for mutant in mutants if mutant.name == name)
+            count = "not found" if seeds is None else "-" if mutant.scenario is not None else f"{seeds}"
+            yield f"| `{name}` | {mutant.row} | {mutant.prevents} | {by} | {count} |"
 
 
 def _find_by_name(name: str) -> tuple[str, int | None]:
-    return find(GUARDS[name])
+    return find(MUTANTS[name])
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -127,14 +126,14 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="simulated seconds a seed")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--budget", type=float, help="stop after so many seconds of real time")
-    parser.add_argument("--without", choices=sorted(GUARDS), metavar="GUARD", help="take a guard out: see --guards")
-    parser.add_argument("--guards", action="store_true", help="how each guard that is taken out is found, as a table")
+    parser.add_argument("--without", choices=sorted(MUTANTS), metavar="MUTANT", help="run a mutant: see --mutants")
+    parser.add_argument("--mutants", action="store_true", help="list the mutants, and what detects each")
     parser.add_argument("--lines", type=int, default=80, help="lines of trace to show of a failure")
     parser.add_argument("--whole-trace", action="store_true", help="keep all lines of the trace")
     options = parser.parse_args(arguments)
-    if options.guards:
+    if options.mutants:
         missing = False
-        for line in table([options.without] if options.without else list(GUARDS), options.jobs):
+        for line in table([options.without] if options.without else list(MUTANTS), options.jobs):
             print(line, flush=True)
             missing |= line.endswith("| not found |")
         return int(missing)

@@ -1,17 +1,17 @@
-"""Tests the simulator itself: it notices if any guard is removed from the package."""
+"""Tests the simulator itself: it detects every mutant."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.simulator.__main__ import find
-from tests.simulator.mutants import GUARDS, STORY_OPTIONS, Guard
+from tests.simulator.mutants import MUTANTS, STORY_OPTIONS, Mutant
 from tests.simulator.run_under_faults import new_cluster
 
 pytestmark = pytest.mark.slow
 
-STORIES = [guard for guard in GUARDS.values() if guard.scenario is not None]
-BY_SEEDS = [guard for guard in GUARDS.values() if guard.scenario is None]
+STORIES = [mutant for mutant in MUTANTS.values() if mutant.scenario is not None]
+BY_SEEDS = [mutant for mutant in MUTANTS.values() if mutant.scenario is None]
 FOUND_BY = {
     "acknowledge-what-was-verified": 4, "apply-a-batch-once": 2, "change-in-a-term-of-ones-own": 1,
     "check-a-snapshot": 9, "commit-only-what-was-verified": 4, "delete-only-from-a-conflict": 1,
@@ -21,25 +21,25 @@ FOUND_BY = {
     "refuse-before-it-is-proposed": 2, "state-and-index-in-one-transaction": 3, "tell-who-the-members-are": 1,
     "wait-for-the-read-index": 4, "who-is-gone-leaves-the-line": 2,
 }  # fmt: skip
-"""The seeds that detect the removal of these guards. They are tried first, which saves minutes. Seed 0 detects the
+"""The seeds that detect these mutants. They are tried first, which saves minutes. Seed 0 detects the
 others. If a seed no longer detects anything, because the package has changed, the remaining seeds are tried."""
 
 
-@pytest.mark.parametrize("guard", STORIES, ids=lambda guard: guard.name)
-def test_a_story_ends_well(guard: Guard) -> None:
-    """With all guards in place, each scenario passes."""
-    assert guard.scenario is not None
-    with new_cluster(1, guard.nodes, STORY_OPTIONS) as cluster:
-        guard.scenario(cluster)
+@pytest.mark.parametrize("mutant", STORIES, ids=lambda mutant: mutant.name)
+def test_a_story_ends_well(mutant: Mutant) -> None:
+    """Without the mutant, each scenario passes."""
+    assert mutant.scenario is not None
+    with new_cluster(1, mutant.nodes, STORY_OPTIONS) as cluster:
+        mutant.scenario(cluster)
 
 
-@pytest.mark.parametrize("guard", STORIES, ids=lambda guard: guard.name)
-def test_a_story_finds_a_missing_guard(guard: Guard) -> None:
-    """Without the guard, its scenario violates an invariant."""
-    assert find(guard)[1] is not None, guard.prevents
+@pytest.mark.parametrize("mutant", STORIES, ids=lambda mutant: mutant.name)
+def test_a_story_finds_a_mutant(mutant: Mutant) -> None:
+    """With the mutant, its scenario violates an invariant."""
+    assert find(mutant)[1] is not None, mutant.prevents
 
 
-@pytest.mark.parametrize("guard", BY_SEEDS, ids=lambda guard: guard.name)
-def test_the_simulator_finds_a_missing_guard(guard: Guard) -> None:
-    """Without the guard, one of the first `guard.within` seeds violates an invariant."""
-    assert find(guard, FOUND_BY.get(guard.name))[1] is not None, guard.prevents
+@pytest.mark.parametrize("mutant", BY_SEEDS, ids=lambda mutant: mutant.name)
+def test_the_simulator_finds_a_mutant(mutant: Mutant) -> None:
+    """With the mutant, one of the first `mutant.within` seeds violates an invariant."""
+    assert find(mutant, FOUND_BY.get(mutant.name))[1] is not None, mutant.prevents

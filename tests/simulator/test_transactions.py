@@ -57,7 +57,7 @@ def together_without_checks(ops: list[cmd.Transact], items: Mapping[Any, Any], r
     return planned_together([replace(op, checks=[]) for op in ops], items, revision)
 
 
-GUARDS: dict[str, tuple[Any, str, Any]] = {
+MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "checks are evaluated": (transactions, "conflicts", lambda *ignored: None),
     "checks are evaluated in a batch of transactions": (transactions, "planned_together", together_without_checks),
     "checks are evaluated by revision": (transactions, "conflicts", by_presence),
@@ -67,10 +67,10 @@ GUARDS: dict[str, tuple[Any, str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("guard", GUARDS)
-def test_a_missing_guard_is_found(guard: str) -> None:
-    """Without the guard, one of the first seeds breaks a rule."""
-    with mock.patch.object(*GUARDS[guard]):
+@pytest.mark.parametrize("mutant", MUTANTS)
+def test_a_mutant_is_found(mutant: str) -> None:
+    """With the mutant, one of the first seeds breaks a rule."""
+    with mock.patch.object(*MUTANTS[mutant]):
         assert any(simulate_bank(seed)[0] is not None for seed in range(8))
 
 

@@ -19,8 +19,7 @@ from replidict.machine.codec import encode_key
 from replidict.storage import database, large_values, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
-from tests.storage.test_large_values import odd
-from tests.support.storage import Rig, format_of, image, in_memory, put, raised
+from tests.support.storage import Rig, format_of, image, in_memory, odd, put, raised
 
 ERRORS: dict[str, list[Callable[[], BaseException]]] = {
     "no memory": [MemoryError],

@@ -17,14 +17,15 @@ from replidict.protocol.peer_messages import Entry
 from replidict.storage import database, large_values, log, snapshot, state_table
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect
-from tests.storage.test_scrubber import Scrubbing
 from tests.support.storage import (
     Rig,
+    Scrubbing,
     encode,
     execute,
     flip,
     format_of,
     image,
+    odd,
     put,
     raised,
     rig,
@@ -45,27 +46,6 @@ def noise(length: int) -> bytes:
 
 def count(db: sqlite3.Connection, table: str) -> int:
     return int(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
-
-
-def odd(one: Rig) -> list[Any]:
-    """Return rows of the two tables that should not exist or are missing, and differences between the file and
-    memory."""
-    if not one.store.format.has_large:
-        return []
-    db, first = one.connection, one.log.start.index + 1 << 16
-    found: list[Any] = []
-    for sql in (
-        "SELECT position FROM large_state WHERE id NOT IN (SELECT id FROM large_value)",
-        "SELECT position FROM large_state WHERE position NOT IN (SELECT position FROM state WHERE value = x'')",
-        f"SELECT id FROM large_value WHERE id < {first} AND id NOT IN (SELECT id FROM large_state)",
-        f"SELECT id FROM large_value WHERE id >= {first} AND id >> 16 NOT IN (SELECT idx FROM log)",
-    ):
-        found += db.execute(sql).fetchall()
-    if dict(db.execute("SELECT position, id FROM large_state")) != one.store.large.referring:
-        found.append("memory")
-    if one.store.large.waiting_bytes != sum(each.length for each in one.store.large.waiting):
-        found.append("bytes")
-    return found
 
 
 def same(found: tuple[Any, ...], expected: tuple[Any, ...]) -> bool:

@@ -17,36 +17,10 @@ from replidict.command.main import main
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.storage import directory, schema, scrubber
-from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Scrubber, Shrinker
+from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
 from replidict.storage.state_table import DELETE_AT_ONCE
 from tests.support.clusters import host_of, no_descriptor_left, wait_until
-from tests.support.storage import Rig, raised, rig
-
-RATE = Options().scrub_bytes_per_second
-
-
-class Scrubbing(Scrubber):
-    """A scrubber whose clock the test sets. Each time the clock is read, it advances by `slowness` seconds."""
-
-    def __init__(self, node: Rig, rate: int = RATE, slowness: float = 0.0) -> None:
-        self.now, self._slowness = 0.0, slowness
-        super().__init__(node.store, node.machine, node.directory.path, rate, self._time)
-
-    def _time(self) -> float:
-        self.now += self._slowness
-        return self.now
-
-    def steps(self, count: int = 1) -> None:
-        """Read this many pieces, each when it is due."""
-        for _ in range(count):
-            self.now = self.next_deadline()
-            self.step()
-
-    def whole_pass(self) -> None:
-        """Read until a pass that began after this call has ended."""
-        wanted = self.passes + 2
-        while self.passes < wanted:
-            self.steps()
+from tests.support.storage import RATE, Rig, Scrubbing, raised, rig
 
 
 def filled(path: Path, count: int, value: object) -> closing[Rig]:

@@ -25,7 +25,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
 from replidict.storage.store import CHECKPOINT_PAGES
-from tests.machine.test_state_machine import reloaded
+from tests.support.state_machine import reloaded
 from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
 
 # -- commits --------------------------------------------------------------------------------------------------------

@@ -21,10 +21,13 @@ import pytest
 
 from replidict import Options, ReplicatedDict
 from replidict.api.internals import let_attach
+from replidict.client import Client
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
+from replidict.security import Mode, security_for
 from replidict.testing.cluster import free_addresses as free_addresses
 from replidict.testing.cluster import host_of as host_of
+from replidict.threads import Latch
 from replidict.transport.tcp_transport import TcpTransport
 from tests.support.wire import SECRET, Certificates
 
@@ -145,3 +148,42 @@ def wait_for_leader(nodes: Iterable[Dict], seconds: float = 600.0) -> None:
             engine.elections._restart_timer()
 
         raft_node.call(change).result()
+
+
+QUICK = Options(durability="process")
+"""For tests that make many writes, and don't depend on fsync."""
+
+
+def client_of(node: Dict, mode: Mode = "plain", certificates: Certificates | None = None, **how: Any) -> Client:
+    address = str(node.status().address)
+    security = security_for(address, None, None, False) if certificates is None else certificates.security(mode)
+    return Client(address, security=security, **how)
+
+
+@contextmanager
+def without_a_quorum(tmp_path: Path) -> Iterator[Dict]:
+    with cluster(tmp_path) as nodes:
+        nodes[0]["key"] = "value"
+        for node in nodes[1:]:
+            node.close()
+        wait_until(lambda: nodes[0].status().leader is None, "it knows of no leader")
+        yield nodes[0]
+
+
+@contextmanager
+def standing_still(d: Dict, meanwhile: Callable[[], object] | None = None) -> Iterator[None]:
+    """Block the thread of this dict's node. It only calls `meanwhile`, every millisecond."""
+    begun, over = Latch(), Latch()
+
+    def stand() -> None:
+        begun.set()
+        while meanwhile is not None and not over.wait(0.001):
+            meanwhile()
+        over.wait()
+
+    d._host.node.call(stand)
+    begun.wait()
+    try:
+        yield
+    finally:
+        over.set()

@@ -17,7 +17,7 @@ from pysyncobj.node import Node
 
 from replidict.machine import commands as cmd
 from replidict.options import Options
-from replidict.protocol.peer_messages import Entry, Message
+from replidict.protocol.peer_messages import AppendReply, Entry, Message
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot
@@ -162,3 +162,21 @@ def a_node(
     parts.state.commit_index = committed
     yield parts
     store.close()
+
+
+@contextmanager
+def a_leader(*, voters: str = "abc", away: str = "", committed: bool = True) -> Iterator[Parts]:
+    """Node `a` leads term 2, and has heard from all members that are not `away`. The first entry of its term is
+    committed, unless `committed` is false."""
+    with a_node("11", voters=voters) as a:
+        a.lead()
+        a.outbox.commit_and_send()
+        a.replication.send()
+        for peer in a.state.peers.values():
+            peer.connected = peer.address.removesuffix(":1") not in away
+            if peer.connected and committed:
+                a.replication.on_append_reply(peer, AppendReply(2, True, 3, round=1))
+        a.replication.advance_commit_index()
+        a.state.last_applied = a.state.commit_index
+        a.network.sent.clear()
+        yield a

@@ -12,14 +12,13 @@ from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
-from replidict import Options, ReplicatedDict
+from replidict import ReplicatedDict
 from replidict.api.internals import let_attach
 from replidict.storage.directory import Directory, InUseError
 from replidict.transport import unix
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import QUICK, Dict, wait_until
 from tests.support.processes import state_of
 
-QUICK = Options(durability="process")
 WITHIN = 30.0
 """How long to wait for something that takes a moment on an idle machine, in seconds."""
 

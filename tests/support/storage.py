@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from replidict import Options
 from replidict.errors import StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, encode_key
@@ -25,6 +26,7 @@ from replidict.storage.database import connect
 from replidict.storage.directory import FILE_NAME, Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.offline import inspect
+from replidict.storage.scrubber import Scrubber
 from replidict.storage.snapshot import Snapshot, create
 from replidict.storage.store import Store
 
@@ -269,3 +271,51 @@ def small_disk(path: Path, size: str) -> Iterator[None]:
         yield
     finally:
         subprocess.run(["umount", str(path)], check=True)
+
+
+def odd(one: Rig) -> list[Any]:
+    """Return rows of the two tables that should not exist or are missing, and differences between the file and
+    memory."""
+    if not one.store.format.has_large:
+        return []
+    db, first = one.connection, one.log.start.index + 1 << 16
+    found: list[Any] = []
+    for sql in (
+        "SELECT position FROM large_state WHERE id NOT IN (SELECT id FROM large_value)",
+        "SELECT position FROM large_state WHERE position NOT IN (SELECT position FROM state WHERE value = x'')",
+        f"SELECT id FROM large_value WHERE id < {first} AND id NOT IN (SELECT id FROM large_state)",
+        f"SELECT id FROM large_value WHERE id >= {first} AND id >> 16 NOT IN (SELECT idx FROM log)",
+    ):
+        found += db.execute(sql).fetchall()
+    if dict(db.execute("SELECT position, id FROM large_state")) != one.store.large.referring:
+        found.append("memory")
+    if one.store.large.waiting_bytes != sum(each.length for each in one.store.large.waiting):
+        found.append("bytes")
+    return found
+
+
+RATE = Options().scrub_bytes_per_second
+
+
+class Scrubbing(Scrubber):
+    """A scrubber whose clock the test sets. Each time the clock is read, it advances by `slowness` seconds."""
+
+    def __init__(self, node: Rig, rate: int = RATE, slowness: float = 0.0) -> None:
+        self.now, self._slowness = 0.0, slowness
+        super().__init__(node.store, node.machine, node.directory.path, rate, self._time)
+
+    def _time(self) -> float:
+        self.now += self._slowness
+        return self.now
+
+    def steps(self, count: int = 1) -> None:
+        """Read this many pieces, each when it is due."""
+        for _ in range(count):
+            self.now = self.next_deadline()
+            self.step()
+
+    def whole_pass(self) -> None:
+        """Read until a pass that began after this call has ended."""
+        wanted = self.passes + 2
+        while self.passes < wanted:
+            self.steps()

@@ -1,6 +1,8 @@
 """The application that tests run on servers with several workers: WSGI or ASGI, with a dict that the workers share.
 
-    SHARED_DICT='{"path": ..., "address": ..., "peers": [...], "options": {...}}' gunicorn tests.support.worker_application:app
+    SHARED_DICT='{"path": ..., "address": ..., "peers": [...], "options": {...}}'
+    export SHARED_DICT
+    gunicorn tests.support.worker_application:app
 
 Each answer is JSON: the process that served the request, the result, and what this process has found wrong.
 """

@@ -26,8 +26,8 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.testing import Cluster, fail_next, steal_lock
-from tests.docs.test_pages import python_blocks
 from tests.support.clusters import wait_until
+from tests.support.pages import python_blocks
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,6 @@ import datetime
 import random
 import re
 import ssl
-from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, cast
 
@@ -27,20 +26,16 @@ from replidict.security import TLS, Mode, Security, security_for
 from replidict.transport.framing import TAG_BYTES, FrameReader, WireError, frame, hkdf
 from replidict.transport.handshake import (
     CLOSE,
-    OPENED,
     PING,
     Hello,
-    NodeIdentity,
     Proof,
     Refused,
     SessionState,
-    WireSession,
 )
-from replidict.version import THIS, Release
-from tests.support.wire import MODES, SECRET, Certificates, output_of
+from replidict.version import THIS
+from tests.support.link import HIGH, LOW, End, chunks, link, refused
+from tests.support.wire import MODES, SECRET, Certificates
 
-HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
-MAX_FRAME = 1 << 20
 PLAIN, WITH_SECRET = security_for(LOW, None, None, False), security_for(LOW, None, SECRET, False)
 SAID: list[Message] = [
     TimeoutNow(3),
@@ -53,88 +48,6 @@ slow = settings(max_examples=60, suppress_health_check=[HealthCheck.function_sco
 
 def never(*said: object) -> Any:
     raise AssertionError("this must not be called")
-
-
-class End:
-    """One end of the link, and what it has received."""
-
-    def __init__(
-        self,
-        address: str,
-        security: Security,
-        *,
-        called: str | None = None,
-        cluster: str = "c1",
-        node_id: str | None = None,
-        refusal: tuple[str, str] | None = None,
-        farewell: Callable[[], Message | None] = lambda: None,
-        meet: Callable[[str, Release], str | None] = lambda address, release: None,
-    ) -> None:
-        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old."""
-        self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
-
-        def admit(hello: Hello) -> tuple[str, str] | None:
-            self.admitted.append((hello.address, hello.node_id))
-            too_old = meet(hello.address, hello.release)
-            return refusal if too_old is None else ("version", too_old)
-
-        me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
-        key = security.stretch(cluster) if cluster else b""
-        self.session = WireSession(
-            me, security, key, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell
-        )
-        self.opened = 0
-        self.heard: list[Any] = []
-        self.error: WireError | None = None
-        self.sent = bytearray()  # everything that it has sent
-        self.session.start()
-
-    def take(self) -> bytes:
-        """Return what it has to send now."""
-        out = output_of(self.session)
-        self.sent += out
-        return out
-
-    def say(self, message: Any) -> bytes:
-        framed = frame(peer_messages.encode(message), self.session.tag_bytes)
-        out = bytes(self.session.encrypt(self.session.seal(framed)))
-        self.sent += out
-        return out
-
-    def receive(self, data: bytes) -> None:
-        """Pass data to the session. It may raise only `WireError`, and nothing after that."""
-        try:
-            for event in self.session.receive(data):
-                if event is OPENED:
-                    self.opened += 1
-                else:
-                    assert self.opened and not self.error
-                    self.heard.append(event)
-        except WireError as error:
-            assert self.error is None
-            self.error = error
-
-    @property
-    def code(self) -> str | None:
-        return self.error.code if self.error else None
-
-
-def chunks(data: bytes, cut: random.Random | None) -> Iterator[bytes]:
-    while data:
-        size = len(data) if cut is None else cut.choice((1, 2, 3, 5, 17, 400, 5000))
-        yield data[:size]
-        data = data[size:]
-
-
-def link(one: End, two: End, cut: random.Random | None = None) -> None:
-    """Carry bytes until neither end has any to send."""
-    busy = True
-    while busy:
-        busy = False
-        for sender, receiver in ((one, two), (two, one)):
-            for chunk in chunks(sender.take(), cut):
-                busy = True
-                receiver.receive(chunk)
 
 
 def pair(security: Security, cut: random.Random | None = None) -> tuple[End, End]:
@@ -202,17 +115,6 @@ def test_both_sides_open_and_receive_everything(mode: Mode, certificates: Certif
     assert caller.heard == called.heard == SAID
     assert caller.session.peer is not None and caller.session.peer.node_id == f"id of {LOW}"
     assert called.admitted == [(HIGH, f"id of {HIGH}")] and caller.admitted == [(LOW, f"id of {LOW}")]
-
-
-def refused(caller: End, called: End, code: str) -> str:
-    """Check that neither side opens and both know why. Returns the error text."""
-    link(caller, called)
-    assert (caller.opened, called.opened) == (0, 0)
-    assert (caller.code, called.code) == (code, code)
-    assert caller.error is not None and called.error is not None
-    assert caller.error.by_peer != called.error.by_peer
-    assert caller.error.text == called.error.text
-    return caller.error.text
 
 
 STRICT = {"refusal": ("member", "no member"), "farewell": never}

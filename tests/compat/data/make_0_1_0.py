@@ -1,5 +1,5 @@
-"""Makes `tests/compat/data/0.1.0/`: files that release 0.1.0 has written. Run once, with that release, from the project's
-root:
+"""Makes `tests/compat/data/0.1.0/`: files that release 0.1.0 has written. Run once, with that release, from the
+project's root:
 
     git archive af5eedd replidict | tar -x -C SOME_DIRECTORY
     PYTHONPATH=SOME_DIRECTORY python tests/compat/data/make_0_1_0.py

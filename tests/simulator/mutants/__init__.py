@@ -1,8 +1,8 @@
-"""Guards: pieces of code that keep the package safe. Each can be taken out, and the simulator must notice.
+"""Mutants: versions of the package with one safety rule removed. The simulator must detect each of them.
 
-Each guard is a generator that yields (object, attribute, replacement), which remove the guard. Its docstring says what
-goes wrong without it. `without` applies the replacements for a while. `row` names the defect of PySyncObj or the rule
-that the guard stands for, and `within` is the number of seeds in which the simulator must notice.
+A mutant is a generator that yields (object, attribute, replacement). Its docstring says what goes wrong without the
+rule. `without` applies the replacements for a while. `row` names the rule, or the defect of PySyncObj that the mutant
+brings back, and `within` is the number of seeds in which the simulator must detect it.
 
 These are the defects of PySyncObj 0.3.17, and what replidict has instead:
 
@@ -37,12 +37,12 @@ from tests.simulator.mutants import (
     state,
     watches,
 )
-from tests.simulator.mutants.guard import GUARDS, STORY_OPTIONS, Guard, without
+from tests.simulator.mutants.mutant import MUTANTS, STORY_OPTIONS, Mutant, without
 
 __all__ = [
-    "GUARDS",
+    "MUTANTS",
     "STORY_OPTIONS",
-    "Guard",
+    "Mutant",
     "coordination",
     "digest_comparison",
     "elections",

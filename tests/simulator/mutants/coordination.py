@@ -1,4 +1,4 @@
-"""Guards of the cluster's clock, leases, locks and fences."""
+"""Mutants of the cluster's clock, leases, locks and fences."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from replidict.machine import state_machine
 from replidict.machine.state_machine import StateMachine
 from replidict.node import coordination, raft_node
 from tests.simulator import coordination_scenarios as scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("never early", scenario=scenarios.a_follower_that_says_what_time_it_is)
+@mutant("never early", scenario=scenarios.a_follower_that_says_what_time_it_is)
 def only_the_leader_ticks() -> Replacements:
     """A follower proposes a `Tick` far in the future, and everything expires (etcd-io/etcd#12528)."""
     yield cmd, "may_be_proposed", lambda data: True
 
 
-@guard("never early", 25)
+@mutant("never early", 25)
 def no_clock_but_the_cluster_s() -> Replacements:
     """A leader uses the time of its own clock, and the next leader's clock shows another time."""
 
@@ -30,7 +30,7 @@ def no_clock_but_the_cluster_s() -> Replacements:
     yield raft_node.ClockKeeper, "now", now
 
 
-@guard("never late", scenario=scenarios.leaders_that_come_and_go)
+@mutant("never late", scenario=scenarios.leaders_that_come_and_go)
 def an_election_restarts_no_ttl() -> Replacements:
     """A new leader continues from the last `Tick` and ignores the time since then, so a ttl may never end."""
 
@@ -47,7 +47,7 @@ def an_election_restarts_no_ttl() -> Replacements:
     yield raft_node.ClockKeeper, "_begin", begin
 
 
-@guard("never early", 25)
+@mutant("never early", 25)
 def a_counter_keeps_its_time() -> Replacements:
     """Each increment with a ttl replaces the ttl of the key."""
 
@@ -57,13 +57,13 @@ def a_counter_keeps_its_time() -> Replacements:
     yield state_machine, "_PERFORM", state_machine._PERFORM | {cmd.IncrementExpiring: increment}
 
 
-@guard("one holder", 25)
+@mutant("one holder", 25)
 def granted_to_one() -> Replacements:
     """A lock is granted to everybody who requests it."""
     yield machine_locks.LockRecord, "_may_grant", property(lambda self: bool(self.queue))
 
 
-@guard("never late", 25)
+@mutant("never late", 25)
 def who_is_gone_leaves_the_line() -> Replacements:
     """A waiter whose lease has ended stays in the queue, and is granted the lock."""
 
@@ -84,7 +84,7 @@ def who_is_gone_leaves_the_line() -> Replacements:
     yield machine_locks.LockTable, "end", end
 
 
-@guard("tokens", 25)
+@mutant("tokens", 25)
 def tokens_grow() -> Replacements:
     """Each lock counts its tokens from those of its current holders, so tokens are used again."""
 
@@ -96,13 +96,13 @@ def tokens_grow() -> Replacements:
     yield machine_locks.LockTable, "_settle", settle
 
 
-@guard("fences", 25)
+@mutant("fences", 25)
 def fences_are_compared() -> Replacements:
     """A write with the token of a lost lock is applied."""
     yield machine_locks.LockTable, "check_held", lambda self, name, token: None
 
 
-@guard("one holder", scenario=scenarios.an_answer_that_takes_long)
+@mutant("one holder", scenario=scenarios.an_answer_that_takes_long)
 def a_renewal_counts_from_when_it_was_sent() -> Replacements:
     """A lease is counted from the answer to its renewal, not from the request. After a slow answer, the holder still
     trusts a lock that somebody else has."""
@@ -114,7 +114,7 @@ def a_renewal_counts_from_when_it_was_sent() -> Replacements:
     yield coordination.HeldLeases, "acknowledged", acknowledged
 
 
-@guard("one holder", scenario=scenarios.one_that_leaves_the_line)
+@mutant("one holder", scenario=scenarios.one_that_leaves_the_line)
 def released_by_its_holder() -> Replacements:
     """A process that gives up waiting releases the lock of its current holder."""
 
@@ -126,7 +126,7 @@ def released_by_its_holder() -> Replacements:
     yield machine_locks.LockTable, "release", release
 
 
-@guard("never late", 25)
+@mutant("never late", 25)
 def who_gives_up_gives_back() -> Replacements:
     """A withdrawn request stays in the queue, and is granted the lock."""
 

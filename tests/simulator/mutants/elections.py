@@ -1,4 +1,4 @@
-"""Guards of elections, and of the reads that rely on them."""
+"""Mutants of elections, and of the reads that rely on them."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from replidict.raft import state as progress
 from replidict.raft.state import Role
 from replidict.storage.log import CachedLog
 from tests.simulator import failover_scenarios, scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("5.4.1", 25)
+@mutant("5.4.1", 25)
 def vote_for_complete_logs_only() -> Replacements:
     """A node that lacks committed entries is elected."""
 
@@ -30,7 +30,7 @@ def vote_for_complete_logs_only() -> Replacements:
     yield elections.Elections, "_may_vote", may_vote
 
 
-@guard("5.2", 25)
+@mutant("5.2", 25)
 def one_vote_a_term() -> Replacements:
     """A node votes twice in a term, so two leaders are elected."""
 
@@ -43,7 +43,7 @@ def one_vote_a_term() -> Replacements:
     yield elections.Elections, "_may_vote", may_vote
 
 
-@guard("E12", 25)
+@mutant("E12", 25)
 def votes_of_this_election_only() -> Replacements:
     """A vote for another term, or a pre-vote, counts as a vote."""
 
@@ -56,7 +56,7 @@ def votes_of_this_election_only() -> Replacements:
     yield elections.Elections, "on_vote_reply", on_vote_reply
 
 
-@guard("E12", scenario=scenarios.a_voter_counts_once, nodes=5)
+@mutant("E12", scenario=scenarios.a_voter_counts_once, nodes=5)
 def count_voters() -> Replacements:
     """A vote that arrives twice counts twice."""
 
@@ -71,7 +71,7 @@ def count_voters() -> Replacements:
     yield elections.Elections, "on_vote_reply", on_vote_reply
 
 
-@guard("E12, thesis 9.6", scenario=scenarios.a_node_that_returns_disturbs_nobody)
+@mutant("E12, thesis 9.6", scenario=scenarios.a_node_that_returns_disturbs_nobody)
 def ask_before_standing() -> Replacements:
     """A node that is cut off keeps incrementing its term, and deposes the leader when it comes back."""
 
@@ -85,7 +85,7 @@ def ask_before_standing() -> Replacements:
     yield elections.Elections, "_request_votes", ask
 
 
-@guard("E9, thesis 6.2", scenario=scenarios.a_leader_without_a_majority_steps_down)
+@mutant("E9, thesis 6.2", scenario=scenarios.a_leader_without_a_majority_steps_down)
 def step_down_without_a_majority() -> Replacements:
     """A leader that has lost its majority doesn't step down."""
 
@@ -97,7 +97,7 @@ def step_down_without_a_majority() -> Replacements:
     yield elections.Elections, "tick", tick
 
 
-@guard("E12, thesis 6.4.1", scenario=scenarios.a_voter_is_true_to_its_leader)
+@mutant("E12, thesis 6.4.1", scenario=scenarios.a_voter_is_true_to_its_leader)
 def silence_towards_candidates() -> Replacements:
     """Voters elect a new leader while the current one holds a lease."""
 
@@ -107,7 +107,7 @@ def silence_towards_candidates() -> Replacements:
     yield elections.Elections, "leader_is_alive", leader_is_alive
 
 
-@guard("thesis 6.4.1", scenario=scenarios.a_voter_is_true_after_a_restart)
+@mutant("thesis 6.4.1", scenario=scenarios.a_voter_is_true_after_a_restart)
 def silence_after_a_restart() -> Replacements:
     """A voter that restarts votes at once, although the leader's lease relies on what it acknowledged before."""
 
@@ -119,7 +119,7 @@ def silence_after_a_restart() -> Replacements:
     yield elections.Elections, "__init__", init
 
 
-@guard("fig. 2, all servers", 25)
+@mutant("fig. 2, all servers", 25)
 def follow_higher_terms() -> Replacements:
     """A node ignores higher terms: it can't vote in them, and a deposed leader continues."""
 
@@ -129,7 +129,7 @@ def follow_higher_terms() -> Replacements:
     yield elections.Elections, "see_term", see_term
 
 
-@guard("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_serves_no_read)
+@mutant("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_serves_no_read)
 def a_round_for_each_read() -> Replacements:
     """A deposed leader that doesn't know it yet serves a linearizable read."""
 
@@ -142,7 +142,7 @@ def a_round_for_each_read() -> Replacements:
     yield read_index.ReadIndex, "_begin_round", begin_round
 
 
-@guard("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_helps_no_follower_to_read, nodes=5)
+@mutant("thesis 6.4, step 3", scenario=scenarios.a_deposed_leader_helps_no_follower_to_read, nodes=5)
 def a_question_is_one_answer() -> Replacements:
     """A deposed leader answers a follower's read without asking a majority, and the follower reads an old value."""
 
@@ -153,7 +153,7 @@ def a_question_is_one_answer() -> Replacements:
     yield read_index.ReadIndex, "on_read_index_request", on_read_index_request
 
 
-@guard("thesis 6.4, step 1", scenario=scenarios.a_new_leader_serves_no_read_yet)
+@mutant("thesis 6.4, step 1", scenario=scenarios.a_new_leader_serves_no_read_yet)
 def read_after_an_entry_of_the_own_term() -> Replacements:
     """A new leader serves a linearizable read before it knows what is committed."""
 
@@ -174,7 +174,7 @@ def read_after_an_entry_of_the_own_term() -> Replacements:
     yield read_index.ReadIndex, "_begin_round", begin_round
 
 
-@guard("thesis 6.4, step 4", 50)
+@mutant("thesis 6.4, step 4", 50)
 def wait_for_the_read_index() -> Replacements:
     """A read is served before the node has applied its log up to the read index."""
 
@@ -186,13 +186,13 @@ def wait_for_the_read_index() -> Replacements:
     yield reads.Reads, "release", release
 
 
-@guard("thesis 6.4.1", scenario=scenarios.a_lease_ends_before_the_next_leader)
+@mutant("thesis 6.4.1", scenario=scenarios.a_lease_ends_before_the_next_leader)
 def a_lease_shorter_than_the_silence() -> Replacements:
     """A lease lasts longer than the time for which voters ignore candidates."""
     yield read_index, "CLOCK_DRIFT", -1.0
 
 
-@guard("thesis 6.4.1", scenario=scenarios.a_lease_ends_with_a_transfer)
+@mutant("thesis 6.4.1", scenario=scenarios.a_lease_ends_with_a_transfer)
 def no_lease_after_a_transfer() -> Replacements:
     """A leader that has asked another node to take over still reads under its lease."""
 
@@ -202,7 +202,7 @@ def no_lease_after_a_transfer() -> Replacements:
     yield read_index.ReadIndex, "end_lease", end_lease
 
 
-@guard("promise 3", scenario=scenarios.an_answer_meets_a_full_queue)
+@mutant("promise 3", scenario=scenarios.an_answer_meets_a_full_queue)
 def answers_wait_for_their_queue() -> Replacements:
     """The answer to a follower's read is dropped if the connection's queue is full, so the read waits for ever."""
 
@@ -213,7 +213,7 @@ def answers_wait_for_their_queue() -> Replacements:
     yield outbox.Outbox, "answer", answer
 
 
-@guard("bounded staleness", 25)
+@mutant("bounded staleness", 25)
 def fresh_by_own_term_only() -> Replacements:
     """A new leader tells followers that they are up to date before it knows what is committed."""
 
@@ -230,7 +230,7 @@ def fresh_by_own_term_only() -> Replacements:
     yield replication.Replication, "_send", send
 
 
-@guard("bounded staleness", 50)
+@mutant("bounded staleness", 50)
 def forget_the_clock_of_a_last_life() -> Replacements:
     """After a machine has lost power and its clock has restarted, the node trusts timestamps of the old clock, and
     wrongly considers itself up to date."""
@@ -250,7 +250,7 @@ def forget_the_clock_of_a_last_life() -> Replacements:
     yield read_index.ReadIndex, "on_leader_message", on_leader_message
 
 
-@guard("bounded staleness", 25)
+@mutant("bounded staleness", 25)
 def fresh_when_applied() -> Replacements:
     """A node considers itself up to date before it has applied everything that it knows to be committed."""
 
@@ -266,7 +266,7 @@ def fresh_when_applied() -> Replacements:
     yield read_index.ReadIndex, "note_time", note_time
 
 
-@guard("failover", scenario=failover_scenarios.a_killed_leader_is_replaced_at_once)
+@mutant("failover", scenario=failover_scenarios.a_killed_leader_is_replaced_at_once)
 def evidence_that_the_leader_died() -> Replacements:
     """When the leader is killed, its followers wait for the election timeout."""
 
@@ -276,7 +276,7 @@ def evidence_that_the_leader_died() -> Replacements:
     yield leader_death.LeaderDeath, "on_closed", on_closed
 
 
-@guard("thesis 4.2.3", scenario=failover_scenarios.a_leader_that_loses_its_connections_leads_on)
+@mutant("thesis 4.2.3", scenario=failover_scenarios.a_leader_that_loses_its_connections_leads_on)
 def a_refusal_beside_the_end_of_a_connection() -> Replacements:
     """A leader is deposed because its connections were closed, although it is alive."""
 
@@ -287,7 +287,7 @@ def a_refusal_beside_the_end_of_a_connection() -> Replacements:
     yield leader_death.LeaderDeath, "on_closed", on_closed
 
 
-@guard("thesis 4.2.3", scenario=failover_scenarios.who_alone_is_refused_disturbs_nobody)
+@mutant("thesis 4.2.3", scenario=failover_scenarios.who_alone_is_refused_disturbs_nobody)
 def a_voter_believes_its_own_eyes() -> Replacements:
     """A voter that still hears from the leader votes for a candidate that considers the leader dead."""
 
@@ -300,7 +300,7 @@ def a_voter_believes_its_own_eyes() -> Replacements:
     yield elections.Elections, "on_request_vote", on_request_vote
 
 
-@guard("thesis 6.4.1", scenario=failover_scenarios.a_leader_with_a_lease_seems_to_have_ended)
+@mutant("thesis 6.4.1", scenario=failover_scenarios.a_leader_with_a_lease_seems_to_have_ended)
 def no_evidence_against_a_lease() -> Replacements:
     """Voters to which a leader seems dead elect a new one while the old one holds a lease."""
 

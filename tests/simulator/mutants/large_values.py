@@ -1,4 +1,4 @@
-"""Guards of large values, which are stored separately (see `storage.large_values`)."""
+"""Mutants of large values, which are stored separately (see `storage.large_values`)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from replidict.storage.large_values import LargeValues
 from replidict.storage.log import LogRow, ids
 from replidict.storage.schema import put
 from tests.simulator import large_value_scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("large values", scenario=large_value_scenarios.a_node_dies_beside_a_large_value)
+@mutant("large values", scenario=large_value_scenarios.a_node_dies_beside_a_large_value)
 def value_and_row_in_one_transaction() -> Replacements:
     """A log entry and its large value are committed separately, so a crash in between loses the value."""
 
@@ -31,7 +31,7 @@ def value_and_row_in_one_transaction() -> Replacements:
     yield LargeValues, "store_apart", cut
 
 
-@guard("large values", scenario=large_value_scenarios.a_large_value_outlives_its_entry)
+@mutant("large values", scenario=large_value_scenarios.a_large_value_outlives_its_entry)
 def keep_the_values_of_the_state() -> Replacements:
     """A value is deleted with its log entry, although a key still has it."""
 
@@ -41,7 +41,7 @@ def keep_the_values_of_the_state() -> Replacements:
     yield LargeValues, "compact", compact
 
 
-@guard("large values", scenario=large_value_scenarios.a_large_value_outlives_its_key)
+@mutant("large values", scenario=large_value_scenarios.a_large_value_outlives_its_key)
 def keep_the_values_of_the_log() -> Replacements:
     """A value is deleted when its key is overwritten, although the log still refers to it."""
 
@@ -53,7 +53,7 @@ def keep_the_values_of_the_log() -> Replacements:
     yield LargeValues, "_release", release
 
 
-@guard("large values", scenario=large_value_scenarios.a_large_value_is_cut_off)
+@mutant("large values", scenario=large_value_scenarios.a_large_value_is_cut_off)
 def cut_off_values_with_entries() -> Replacements:
     """When entries are cut off, their large values remain, and are mistaken for those of the entries that replace
     them."""

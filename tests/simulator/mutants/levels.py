@@ -1,4 +1,4 @@
-"""Guards of the feature level."""
+"""Mutants of the feature level."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from replidict.raft.state import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release
 from tests.simulator import level_scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("feature levels", scenario=level_scenarios.a_learner_that_has_not_answered)
+@mutant("feature levels", scenario=level_scenarios.a_learner_that_has_not_answered)
 def wait_for_learners() -> Replacements:
     """The level is raised before a learner has reported that it knows it."""
 
@@ -28,7 +28,7 @@ def wait_for_learners() -> Replacements:
     yield raft_node.FeatureLevel, "_raise", raise_level
 
 
-@guard("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
+@mutant("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
 def a_release_that_is_not_known_is_the_first() -> Replacements:
     """A member that has not reported its release counts as if it knew the level."""
 
@@ -38,13 +38,13 @@ def a_release_that_is_not_known_is_the_first() -> Replacements:
     yield raft_node, "_known", known
 
 
-@guard("feature levels", 25)
+@mutant("feature levels", 25)
 def refuse_before_it_is_proposed() -> Replacements:
     """A command is proposed before the cluster has reached its level."""
     yield raft_node.FeatureLevel, "current", THIS.level
 
 
-@guard("feature levels", scenario=level_scenarios.an_older_release_is_put_back_too_late)
+@mutant("feature levels", scenario=level_scenarios.an_older_release_is_put_back_too_late)
 def refuse_older_releases() -> Replacements:
     """A node with an older release can connect again to members whose log it can't read."""
 
@@ -54,7 +54,7 @@ def refuse_older_releases() -> Replacements:
     yield raft_node.FeatureLevel, "too_old", too_old
 
 
-@guard("feature levels", scenario=level_scenarios.the_next_leader_has_an_older_follower)
+@mutant("feature levels", scenario=level_scenarios.the_next_leader_has_an_older_follower)
 def part_from_older_releases() -> Replacements:
     """A node stays connected to an older release although its log now has entries that the older release can't read."""
 
@@ -64,7 +64,7 @@ def part_from_older_releases() -> Replacements:
     yield raft_node.FeatureLevel, "_disconnect_older", stay
 
 
-@guard("feature levels", 5)
+@mutant("feature levels", 5)
 def mark_the_file() -> Replacements:
     """The entry that raises the level is written to a file without marking it, so an older release opens and misreads
     the file."""

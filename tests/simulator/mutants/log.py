@@ -1,4 +1,4 @@
-"""Guards of the log, the disk and snapshots."""
+"""Mutants of the log, the disk and snapshots."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from replidict.storage import schema, store
 from replidict.storage.log import CachedLog
 from replidict.storage.snapshot import Snapshot
 from tests.simulator import scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("E1", 25)
+@mutant("E1", 25)
 def delete_only_from_a_conflict() -> Replacements:
     """A late message deletes entries that match, and that may be committed."""
 
@@ -43,7 +43,7 @@ def delete_only_from_a_conflict() -> Replacements:
     yield append_entries.Follower, "_match", match
 
 
-@guard("E1", scenario=scenarios.no_entry_is_deleted_or_sent_again)
+@mutant("E1", scenario=scenarios.no_entry_is_deleted_or_sent_again)
 def never_lower_next_index() -> Replacements:
     """The leader sends entries again that are in flight. (In PySyncObj, the follower also deletes them first.)"""
 
@@ -55,7 +55,7 @@ def never_lower_next_index() -> Replacements:
     yield progress.Peer, "acknowledged", acknowledged
 
 
-@guard("fig. 2, rule 2", 25)
+@mutant("fig. 2, rule 2", 25)
 def refuse_what_does_not_follow() -> Replacements:
     """A follower accepts entries whose previous entry is not the leader's, so logs diverge."""
 
@@ -77,7 +77,7 @@ def refuse_what_does_not_follow() -> Replacements:
     yield append_entries.Follower, "_match", match
 
 
-@guard("E1", 150)
+@mutant("E1", 150)
 def acknowledge_what_was_verified() -> Replacements:
     """A follower acknowledges its whole log, including entries that the leader's message did not cover."""
 
@@ -89,7 +89,7 @@ def acknowledge_what_was_verified() -> Replacements:
     yield append_entries.Follower, "_match", match
 
 
-@guard("E2", scenario=scenarios.a_late_acknowledgement, nodes=5)
+@mutant("E2", scenario=scenarios.a_late_acknowledgement, nodes=5)
 def terms_on_acknowledgements() -> Replacements:
     """A late acknowledgement from an earlier term counts for a leader that was elected again."""
 
@@ -115,19 +115,19 @@ def sent_at_once(kind: type[Any]) -> Replacements:
     yield outbox.Outbox, "send_after_commit", hold
 
 
-@guard("E3", 25)
+@mutant("E3", 25)
 def acknowledge_after_the_disk() -> Replacements:
     """An entry is acknowledged before it is on disk."""
     return sent_at_once(AppendReply)
 
 
-@guard("E3", 25)
+@mutant("E3", 25)
 def vote_after_the_disk() -> Replacements:
     """A vote is sent before it is on disk, so after a crash the node may vote again."""
     return sent_at_once(VoteReply)
 
 
-@guard("E3", 25)
+@mutant("E3", 25)
 def own_vote_on_disk_first() -> Replacements:
     """A candidate requests votes before its own vote is on disk."""
 
@@ -140,7 +140,7 @@ def own_vote_on_disk_first() -> Replacements:
     yield elections.Elections, "_become_candidate", stand
 
 
-@guard("E3", 25)
+@mutant("E3", 25)
 def keep_the_vote() -> Replacements:
     """Term and vote are only kept in memory, so after a restart the node may vote again."""
 
@@ -150,7 +150,7 @@ def keep_the_vote() -> Replacements:
     yield store.Store, "set_vote", set_vote
 
 
-@guard("E3", scenario=scenarios.a_leader_counts_what_it_has_stored)
+@mutant("E3", scenario=scenarios.a_leader_counts_what_it_has_stored)
 def leader_counts_its_disk() -> Replacements:
     """The leader counts itself for entries that are not on its disk yet."""
 
@@ -162,7 +162,7 @@ def leader_counts_its_disk() -> Replacements:
     yield CachedLog, "append", append
 
 
-@guard("promise 8", 25)
+@mutant("promise 8", 25)
 def stop_at_a_failed_commit() -> Replacements:
     """A failed commit is treated as successful."""
 
@@ -182,7 +182,7 @@ def stop_at_a_failed_commit() -> Replacements:
     yield store.Store, "commit", commit
 
 
-@guard("E4", 25)
+@mutant("E4", 25)
 def state_and_index_in_one_transaction() -> Replacements:
     """The state table and its applied index are committed separately, so a crash in between makes them inconsistent."""
 
@@ -206,7 +206,7 @@ def state_and_index_in_one_transaction() -> Replacements:
     yield store.Store, "__init__", init
 
 
-@guard("E4", 25)
+@mutant("E4", 25)
 def compact_only_what_is_covered() -> Replacements:
     """The log is compacted beyond what the state table includes, so a restart loses entries."""
 
@@ -220,7 +220,7 @@ def compact_only_what_is_covered() -> Replacements:
     yield store.Store, "_compact", too_much
 
 
-@guard("5.4.2", scenario=scenarios.figure_8)
+@mutant("5.4.2", scenario=scenarios.figure_8)
 def commit_by_counting_own_term_only() -> Replacements:
     """An entry of an earlier term counts as committed because a majority has it (figure 8)."""
 
@@ -236,7 +236,7 @@ def commit_by_counting_own_term_only() -> Replacements:
     yield replication.Replication, "advance_commit_index", advance
 
 
-@guard("fig. 2, rule 5", 150)
+@mutant("fig. 2, rule 5", 150)
 def commit_only_what_was_verified() -> Replacements:
     """A follower treats entries as committed before it knows that they match the leader's."""
 
@@ -247,7 +247,7 @@ def commit_only_what_was_verified() -> Replacements:
     yield append_entries.Follower, "_commit_to", commit_to
 
 
-@guard("E5", 25)
+@mutant("E5", 25)
 def acknowledge_a_snapshot_when_installed() -> Replacements:
     """A snapshot is acknowledged when it has arrived, even if it can't be installed."""
 
@@ -263,13 +263,13 @@ def acknowledge_a_snapshot_when_installed() -> Replacements:
     yield install_snapshot.InstallSnapshot, "on_snapshot_piece", on_snapshot_piece
 
 
-@guard("fig. 13", scenario=scenarios.a_snapshot_that_does_not_fit_at_first)
+@mutant("fig. 13", scenario=scenarios.a_snapshot_that_does_not_fit_at_first)
 def go_on_when_there_is_room() -> Replacements:
     """A snapshot is never sent if the queue is full at first, and the leader keeps its log for it for ever."""
     yield install_snapshot.InstallSnapshot, "heard", lambda self, sender: None
 
 
-@guard("E5", 100)
+@mutant("E5", 100)
 def check_a_snapshot() -> Replacements:
     """A snapshot that was damaged in transit is installed."""
 
@@ -284,7 +284,7 @@ def check_a_snapshot() -> Replacements:
     yield install_snapshot.InstallSnapshot, "_install", install
 
 
-@guard("E6", scenario=scenarios.a_snapshot_of_long_ago)
+@mutant("E6", scenario=scenarios.a_snapshot_of_long_ago)
 def refuse_old_snapshots() -> Replacements:
     """A snapshot that is older than a follower's state sets it back."""
 
@@ -294,7 +294,7 @@ def refuse_old_snapshots() -> Replacements:
     yield install_snapshot.InstallSnapshot, "_already_in_log", is_no_news
 
 
-@guard("fig. 13, rule 6", scenario=scenarios.a_snapshot_of_what_is_known)
+@mutant("fig. 13, rule 6", scenario=scenarios.a_snapshot_of_what_is_known)
 def keep_the_log_after_a_snapshot() -> Replacements:
     """A follower that gets a snapshot of entries in its log discards the later ones, which may be committed."""
 

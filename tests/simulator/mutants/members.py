@@ -1,4 +1,4 @@
-"""Guards of membership (thesis, chapter 4)."""
+"""Mutants of membership (thesis, chapter 4)."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from replidict.raft.state import MemberSet
 from replidict.storage import schema, store
 from replidict.testing.simulator.network import SimulatedTransport
 from tests.simulator import member_scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("E8, thesis 4.1", 25, changing=True)
+@mutant("E8, thesis 4.1", 25, changing=True)
 def one_change_at_a_time() -> Replacements:
     """A change is made before the previous one is committed, so majorities that don't overlap are in force at the same
     time."""
@@ -29,7 +29,7 @@ def one_change_at_a_time() -> Replacements:
     yield reconfiguration.Reconfiguration, "_not_now", not_now
 
 
-@guard("thesis 4.1, 2015", 100, changing=True)
+@mutant("thesis 4.1, 2015", 100, changing=True)
 def change_in_a_term_of_ones_own() -> Replacements:
     """A new leader changes the members before it has committed an entry of its own term, unaware of an earlier
     change."""
@@ -42,7 +42,7 @@ def change_in_a_term_of_ones_own() -> Replacements:
     yield reconfiguration.Reconfiguration, "_not_now", not_now
 
 
-@guard("thesis 4.1", 25, changing=True)
+@mutant("thesis 4.1", 25, changing=True)
 def in_force_when_appended() -> Replacements:
     """A configuration is used only once it is committed, so nodes count the majorities of different configurations."""
 
@@ -61,7 +61,7 @@ def in_force_when_appended() -> Replacements:
     yield configuration.Configurations, "applied", applied
 
 
-@guard("thesis 4.1", scenario=member_scenarios.a_backup_beside_a_change)
+@mutant("thesis 4.1", scenario=member_scenarios.a_backup_beside_a_change)
 def members_before_the_state() -> Replacements:
     """A backup writes the state table without the configuration, so a crash loses a change that the table already
     includes."""
@@ -75,7 +75,7 @@ def members_before_the_state() -> Replacements:
     yield store.Store, "flush", flush
 
 
-@guard("thesis 4.1", scenario=member_scenarios.a_change_is_cut_off)
+@mutant("thesis 4.1", scenario=member_scenarios.a_change_is_cut_off)
 def taken_back_with_its_entry() -> Replacements:
     """A configuration stays in force although its entry was cut off."""
 
@@ -85,7 +85,7 @@ def taken_back_with_its_entry() -> Replacements:
     yield configuration.Configurations, "cut", cut
 
 
-@guard("E8", 50, changing=True)
+@mutant("E8", 50, changing=True)
 def in_force_after_a_restart() -> Replacements:
     """After a restart, a node uses the last committed configuration, not a later one in its log."""
 
@@ -96,7 +96,7 @@ def in_force_after_a_restart() -> Replacements:
     yield configuration.Configurations, "__init__", init
 
 
-@guard("thesis 4.2.1", 25, changing=True)
+@mutant("thesis 4.2.1", 25, changing=True)
 def learners_do_not_count() -> Replacements:
     """A learner's votes and acknowledgements count like a voter's."""
 
@@ -122,7 +122,7 @@ def learners_do_not_count() -> Replacements:
     yield replication.Replication, "advance_commit_index", advance
 
 
-@guard("thesis 4.2.1", 25, changing=True)
+@mutant("thesis 4.2.1", 25, changing=True)
 def learners_first() -> Replacements:
     """A new node is a voter immediately, with an empty log, so a majority may have to wait for it for a long time."""
 
@@ -136,7 +136,7 @@ def learners_first() -> Replacements:
     yield reconfiguration.Reconfiguration, "_added", added
 
 
-@guard("thesis 4.2.2", 50, changing=True)
+@mutant("thesis 4.2.2", 50, changing=True)
 def hand_over_before_leaving() -> Replacements:
     """A leader that has removed itself goes on leading the cluster."""
 
@@ -150,7 +150,7 @@ def hand_over_before_leaving() -> Replacements:
     yield reconfiguration.Reconfiguration, "_removed", removed
 
 
-@guard("thesis 4.1", scenario=member_scenarios.who_is_let_go_takes_it_back, nodes=5)
+@mutant("thesis 4.1", scenario=member_scenarios.who_is_let_go_takes_it_back, nodes=5)
 def listen_until_it_is_committed() -> Replacements:
     """A node ignores a member that an uncommitted change removes. If that member is elected, it can't undo the change
     there."""
@@ -161,7 +161,7 @@ def listen_until_it_is_committed() -> Replacements:
     yield configuration.Configurations, "heard", property(heard)
 
 
-@guard("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)
+@mutant("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)
 def stand_until_it_is_committed() -> Replacements:
     """A voter that an uncommitted change removes never becomes a candidate, although only its log is complete."""
 
@@ -171,7 +171,7 @@ def stand_until_it_is_committed() -> Replacements:
     yield state.RaftState, "committed_members", property(members)
 
 
-@guard("a wiped disk", scenario=member_scenarios.a_new_disk_forgets_a_write)
+@mutant("a wiped disk", scenario=member_scenarios.a_new_disk_forgets_a_write)
 def only_the_disk_that_is_known() -> Replacements:
     """A new disk at an old address counts as the old one, although votes and entries are missing from it."""
 
@@ -181,7 +181,7 @@ def only_the_disk_that_is_known() -> Replacements:
     yield engine.Engine, "identity_refusal", admit
 
 
-@guard("thesis 4.2.3", 50, changing=True)
+@mutant("thesis 4.2.3", 50, changing=True)
 def tell_who_the_members_are() -> Replacements:
     """A member that was away while the members changed keeps the old configuration, and never learns that it was
     removed."""
@@ -192,7 +192,7 @@ def tell_who_the_members_are() -> Replacements:
     yield engine.Engine, "on_members_reported", hear
 
 
-@guard("thesis 4.1", scenario=member_scenarios.all_it_knew_are_gone)
+@mutant("thesis 4.1", scenario=member_scenarios.all_it_knew_are_gone)
 def hear_non_members_on_the_members() -> Replacements:
     """A member that was away while all others were replaced listens to none of the new ones."""
 
@@ -202,7 +202,7 @@ def hear_non_members_on_the_members() -> Replacements:
     yield SimulatedTransport, "_parted", parted
 
 
-@guard("thesis 4.1", 50, changing=True)
+@mutant("thesis 4.1", 50, changing=True)
 def never_go_back_to_older_members() -> Replacements:
     """A node adopts a configuration from another member even if it is older than its own."""
 
@@ -220,7 +220,7 @@ def never_go_back_to_older_members() -> Replacements:
     yield configuration.Configurations, "adopt", adopt
 
 
-@guard("majority", scenario=member_scenarios.a_new_leader_knows_nobody_yet)
+@mutant("majority", scenario=member_scenarios.a_new_leader_knows_nobody_yet)
 def count_who_has_answered() -> Replacements:
     """A new leader assumes that a voter is alive before it has answered, and removes another one that is needed."""
 
@@ -233,7 +233,7 @@ def count_who_has_answered() -> Replacements:
     yield reconfiguration.Reconfiguration, "_missing", missing
 
 
-@guard("thesis 6.4", scenario=member_scenarios.a_read_while_the_cluster_shrinks)
+@mutant("thesis 6.4", scenario=member_scenarios.a_read_while_the_cluster_shrinks)
 def count_again_when_members_leave() -> Replacements:
     """A read that waits for a removed member's answer waits for ever."""
 

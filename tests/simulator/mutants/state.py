@@ -1,4 +1,4 @@
-"""Guards of the state machine, and of the writes and reads that wait for it."""
+"""Mutants of the state machine, and of the writes and reads that wait for it."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from replidict.raft.engine import Engine
 from replidict.raft.replication import Forwarding
 from replidict.testing.simulator.network import SimulatedTransport
 from tests.simulator import scenarios
-from tests.simulator.mutants.guard import Replacements, guard
+from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@guard("plain reads", 25)
+@mutant("plain reads", 25)
 def withhold_what_may_be_older() -> Replacements:
     """After a crash, plain reads show an older state than before, because the node doesn't know yet what is
     committed."""
@@ -33,7 +33,7 @@ def keep_session(machine: StateMachine, number: int, session: Session) -> None:
     machine.sessions[number] = machine._changes.sessions[number] = session
 
 
-@guard("6.3", 25)
+@mutant("6.3", 25)
 def apply_a_batch_once() -> Replacements:
     """A batch that was sent twice is applied twice."""
 
@@ -48,7 +48,7 @@ def apply_a_batch_once() -> Replacements:
     yield StateMachine, "_apply_batch", apply_batch
 
 
-@guard("6.3", scenario=scenarios.a_batch_that_overtakes)
+@mutant("6.3", scenario=scenarios.a_batch_that_overtakes)
 def refuse_a_gap() -> Replacements:
     """A batch is applied before an earlier one that is still missing, and the earlier one then counts as applied."""
 
@@ -63,7 +63,7 @@ def refuse_a_gap() -> Replacements:
     yield StateMachine, "_apply_batch", apply_batch
 
 
-@guard("E7", 25)
+@mutant("E7", 25)
 def operations_never_raise() -> Replacements:
     """One operation that raises an exception stops every node, again after each restart."""
 
@@ -73,7 +73,7 @@ def operations_never_raise() -> Replacements:
     yield StateMachine, "_perform", perform
 
 
-@guard("promise 5", scenario=scenarios.a_node_of_other_settings)
+@mutant("promise 5", scenario=scenarios.a_node_of_other_settings)
 def apply_alike_or_stop() -> Replacements:
     """If an operation fails on one machine only, the error becomes its result there, and the node continues with
     another state."""
@@ -89,7 +89,7 @@ def apply_alike_or_stop() -> Replacements:
     yield DigestComparison, "tick", lambda self: None  # it would find the difference a second later
 
 
-@guard("E13", 25)
+@mutant("E13", 25)
 def tags_that_keep_their_meaning() -> Replacements:
     """Operations are identified by their position in a sorted list. After a restart, the node runs a release with one
     more operation, and misreads older entries."""
@@ -115,7 +115,7 @@ def tags_that_keep_their_meaning() -> Replacements:
     yield StateMachine, "load", load
 
 
-@guard("promise 5", 25)
+@mutant("promise 5", 25)
 def nothing_but_the_log_decides() -> Replacements:
     """The state depends on something other than the log (here: on whether the node has restarted), so nodes differ."""
 
@@ -133,7 +133,7 @@ def nothing_but_the_log_decides() -> Replacements:
     yield StateMachine, "load", load
 
 
-@guard("E10", 25)
+@mutant("E10", 25)
 def send_again_what_may_be_lost() -> Replacements:
     """A batch is never sent again if it was lost with a connection, or if a snapshot skipped its result."""
 
@@ -150,7 +150,7 @@ def send_again_what_may_be_lost() -> Replacements:
     yield proposals.Proposals, "on_snapshot_installed", on_snapshot_installed
 
 
-@guard("E11", 25)
+@mutant("E11", 25)
 def refuse_only_what_was_not_sent() -> Replacements:
     """A write that was sent raises `NotCommitted`, but may still be applied."""
 
@@ -162,7 +162,7 @@ def refuse_only_what_was_not_sent() -> Replacements:
     yield proposals.Proposals, "give_up", give_up
 
 
-@guard("promise 2", 25)
+@mutant("promise 2", 25)
 def answer_when_applied_here() -> Replacements:
     """A write is answered when any node has applied it, so its caller may not be able to read it yet."""
     everybody: list[proposals.Proposals] = []
@@ -184,7 +184,7 @@ def answer_when_applied_here() -> Replacements:
     yield proposals.Proposals, "__init__", init
 
 
-@guard("6.3", 25)
+@mutant("6.3", 25)
 def answers_of_this_session_only() -> Replacements:
     """The results of another session are taken for those of this node."""
 

@@ -1,14 +1,14 @@
-"""`Guard`, and the functions that register guards and take them out.
+"""`Mutant`, and the functions that register mutants and apply them.
 
-To add a guard, write a function that yields what to replace, and with what:
+To add a mutant, write a function that yields what to replace, and with what:
 
-    @guard("5.2", 25)  # the rule that it keeps, and within how many seeds its absence is found
+    @mutant("5.2", 25)  # the rule that it keeps, and within how many seeds its absence is found
     def one_vote_a_term() -> Replacements:
         "A node votes twice in a term: two lead it."
         yield the_class, "the_method", without_the_check
 
 If the seeds don't find it, write a story, and pass it as `scenario=`. To see what finds it, run
-`python -m tests.simulator --guards --without one-vote-a-term`.
+`python -m tests.simulator --mutants --without one-vote-a-term`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ Replacements = Iterator[tuple[Any, str, Any]]
 
 
 @dataclass(frozen=True)
-class Guard:
-    """A guard, and how to take it out."""
+class Mutant:
+    """The package with one safety rule removed. It is named after that rule."""
 
     name: str
     row: str
@@ -39,20 +39,19 @@ class Guard:
     changing: bool = False  # whether the members change in the seeds
 
 
-GUARDS: dict[str, Guard] = {}
+MUTANTS: dict[str, Mutant] = {}
 STORY_OPTIONS = Options(lease_reads=True)
 
 
-def guard(
+def mutant(
     row: str, within: int = 0, scenario: Scenario | None = None, nodes: int = 3, *, changing: bool = False
 ) -> Callable[[Callable[[], Replacements]], Callable[[], Replacements]]:
-    """Register a guard under the name of the function. If it has a scenario, that must notice when the guard is
-    missing."""
+    """Register a mutant under the name of the function. If it has a scenario, that scenario must detect it."""
 
     def register(remove: Callable[[], Replacements]) -> Callable[[], Replacements]:
         name = remove.__name__.replace("_", "-")
         assert remove.__doc__ is not None
-        GUARDS[name] = Guard(name, row, " ".join(remove.__doc__.split()), within, remove, scenario, nodes, changing)
+        MUTANTS[name] = Mutant(name, row, " ".join(remove.__doc__.split()), within, remove, scenario, nodes, changing)
         return remove
 
     return register
@@ -60,9 +59,9 @@ def guard(
 
 @contextmanager
 def without(name: str | None) -> Iterator[None]:
-    """Take a guard out for a while. If `name` is None, all guards stay."""
+    """Apply a mutant for the length of a `with` block. If `name` is None, nothing changes."""
     with ExitStack() as stack:
         if name is not None:
-            for owner, attribute, replacement in GUARDS[name].remove():
+            for owner, attribute, replacement in MUTANTS[name].remove():
                 stack.enter_context(mock.patch.object(owner, attribute, replacement))
         yield

@@ -1,0 +1,111 @@
+"""Two ends of a connection, over a fake link."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from replidict.protocol import peer_messages
+from replidict.protocol.peer_messages import Message
+from replidict.security import Security
+from replidict.transport.framing import WireError, frame
+from replidict.transport.handshake import OPENED, Hello, NodeIdentity, WireSession
+from replidict.version import Release
+from tests.support.wire import output_of
+
+HIGH, LOW = "127.0.0.1:7002", "127.0.0.1:7001"  # the caller and the called side
+MAX_FRAME = 1 << 20
+
+
+class End:
+    """One end of the link, and what it has received."""
+
+    def __init__(
+        self,
+        address: str,
+        security: Security,
+        *,
+        called: str | None = None,
+        cluster: str = "c1",
+        node_id: str | None = None,
+        refusal: tuple[str, str] | None = None,
+        farewell: Callable[[], Message | None] = lambda: None,
+        meet: Callable[[str, Release], str | None] = lambda address, release: None,
+    ) -> None:
+        """`refusal` is the code and text with which it refuses every node. `meet` returns why a release is too old."""
+        self.admitted: list[tuple[str, str]] = []  # the nodes that the session has asked about
+
+        def admit(hello: Hello) -> tuple[str, str] | None:
+            self.admitted.append((hello.address, hello.node_id))
+            too_old = meet(hello.address, hello.release)
+            return refusal if too_old is None else ("version", too_old)
+
+        me = NodeIdentity(cluster, f"id of {address}" if node_id is None else node_id, address)
+        key = security.stretch(cluster) if cluster else b""
+        self.session = WireSession(
+            me, security, key, called=called, max_frame_bytes=MAX_FRAME, admit=admit, farewell=farewell
+        )
+        self.opened = 0
+        self.heard: list[Any] = []
+        self.error: WireError | None = None
+        self.sent = bytearray()  # everything that it has sent
+        self.session.start()
+
+    def take(self) -> bytes:
+        """Return what it has to send now."""
+        out = output_of(self.session)
+        self.sent += out
+        return out
+
+    def say(self, message: Any) -> bytes:
+        framed = frame(peer_messages.encode(message), self.session.tag_bytes)
+        out = bytes(self.session.encrypt(self.session.seal(framed)))
+        self.sent += out
+        return out
+
+    def receive(self, data: bytes) -> None:
+        """Pass data to the session. It may raise only `WireError`, and nothing after that."""
+        try:
+            for event in self.session.receive(data):
+                if event is OPENED:
+                    self.opened += 1
+                else:
+                    assert self.opened and not self.error
+                    self.heard.append(event)
+        except WireError as error:
+            assert self.error is None
+            self.error = error
+
+    @property
+    def code(self) -> str | None:
+        return self.error.code if self.error else None
+
+
+def chunks(data: bytes, cut: random.Random | None) -> Iterator[bytes]:
+    while data:
+        size = len(data) if cut is None else cut.choice((1, 2, 3, 5, 17, 400, 5000))
+        yield data[:size]
+        data = data[size:]
+
+
+def link(one: End, two: End, cut: random.Random | None = None) -> None:
+    """Carry bytes until neither end has any to send."""
+    busy = True
+    while busy:
+        busy = False
+        for sender, receiver in ((one, two), (two, one)):
+            for chunk in chunks(sender.take(), cut):
+                busy = True
+                receiver.receive(chunk)
+
+
+def refused(caller: End, called: End, code: str) -> str:
+    """Check that neither side opens and both know why. Returns the error text."""
+    link(caller, called)
+    assert (caller.opened, called.opened) == (0, 0)
+    assert (caller.code, called.code) == (code, code)
+    assert caller.error is not None and called.error is not None
+    assert caller.error.by_peer != called.error.by_peer
+    assert caller.error.text == called.error.text
+    return caller.error.text
