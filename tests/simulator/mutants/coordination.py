@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from replidict.machine import commands as cmd
-from replidict.machine import coordination as machine_locks
+from replidict.machine import locks as machine_locks
 from replidict.machine import state_machine
 from replidict.machine.state_machine import StateMachine
-from replidict.node import coordination, raft_node
+from replidict.node import leases, locks
+from replidict.node.cluster_clock import ClockKeeper
 from tests.simulator import coordination_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -24,27 +25,27 @@ def only_the_leader_ticks() -> Replacements:
 def no_clock_but_the_cluster_s() -> Replacements:
     """A leader uses the time of its own clock, and the next leader's clock shows another time."""
 
-    def now(self: raft_node.ClockKeeper) -> int:
+    def now(self: ClockKeeper) -> int:
         return int(self._engine.clock() * 1000)
 
-    yield raft_node.ClockKeeper, "now", now
+    yield ClockKeeper, "now", now
 
 
 @mutant("never late", scenario=scenarios.leaders_that_come_and_go)
 def an_election_restarts_no_ttl() -> Replacements:
     """A new leader continues from the last `Tick` and ignores the time since then, so a ttl may never end."""
 
-    def hear(self: raft_node.ClockKeeper, milliseconds: int) -> None:
+    def hear(self: ClockKeeper, milliseconds: int) -> None:
         pass
 
-    def begin(self: raft_node.ClockKeeper) -> None:
+    def begin(self: ClockKeeper) -> None:
         if self._engine.state.term != self._term:
             self._known = (0, self._engine.clock())
         original(self)
 
-    original = raft_node.ClockKeeper._begin
-    yield raft_node.ClockKeeper, "set_from_leader", hear
-    yield raft_node.ClockKeeper, "_begin", begin
+    original = ClockKeeper._begin
+    yield ClockKeeper, "set_from_leader", hear
+    yield ClockKeeper, "_begin", begin
 
 
 @mutant("never early", 25)
@@ -107,11 +108,11 @@ def a_renewal_counts_from_when_it_was_sent() -> Replacements:
     """A lease is counted from the answer to its renewal, not from the request. After a slow answer, the holder still
     trusts a lock that somebody else has."""
 
-    def acknowledged(self: coordination.HeldLeases, lease: coordination.HeldLease, sent: float) -> None:
+    def acknowledged(self: leases.HeldLeases, lease: leases.HeldLease, sent: float) -> None:
         original(self, lease, self._engine.clock())
 
-    original = coordination.HeldLeases.acknowledged
-    yield coordination.HeldLeases, "acknowledged", acknowledged
+    original = leases.HeldLeases.acknowledged
+    yield leases.HeldLeases, "acknowledged", acknowledged
 
 
 @mutant("one holder", scenario=scenarios.one_that_leaves_the_line)
@@ -130,7 +131,7 @@ def released_by_its_holder() -> Replacements:
 def who_gives_up_gives_back() -> Replacements:
     """A withdrawn request stays in the queue, and is granted the lock."""
 
-    def withdraw(self: coordination.LockRequests, request: coordination.LockRequest) -> None:
+    def withdraw(self: locks.LockRequests, request: locks.LockRequest) -> None:
         leave: Callable[..., Any] = self._leases.drop_user
         self._leases.drop_user = lambda *arguments: None  # type: ignore[method-assign]
         try:
@@ -138,4 +139,4 @@ def who_gives_up_gives_back() -> Replacements:
         finally:
             self._leases.drop_user = leave  # type: ignore[method-assign]
 
-    yield coordination.LockRequests, "withdraw", withdraw
+    yield locks.LockRequests, "withdraw", withdraw

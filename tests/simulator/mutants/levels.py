@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from replidict.node import raft_node
+from replidict.node import feature_level
 from replidict.raft.state import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release
@@ -16,7 +16,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 def wait_for_learners() -> Replacements:
     """The level is raised before a learner has reported that it knows it."""
 
-    def raise_level(self: raft_node.FeatureLevel) -> None:
+    def raise_level(self: feature_level.FeatureLevel) -> None:
         peers, voters = self._engine.peers, self._engine.state.members.voters
         self._engine.peers = {address: peer for address, peer in peers.items() if address in voters}
         try:
@@ -24,8 +24,8 @@ def wait_for_learners() -> Replacements:
         finally:
             self._engine.peers = peers
 
-    original = raft_node.FeatureLevel._raise
-    yield raft_node.FeatureLevel, "_raise", raise_level
+    original = feature_level.FeatureLevel._raise
+    yield feature_level.FeatureLevel, "_raise", raise_level
 
 
 @mutant("feature levels", scenario=level_scenarios.the_level_rises_when_everybody_knows_it)
@@ -35,33 +35,33 @@ def a_release_that_is_not_known_is_the_first() -> Replacements:
     def known(peer: Peer) -> Release:
         return THIS
 
-    yield raft_node, "_known", known
+    yield feature_level, "_known", known
 
 
 @mutant("feature levels", 25)
 def refuse_before_it_is_proposed() -> Replacements:
     """A command is proposed before the cluster has reached its level."""
-    yield raft_node.FeatureLevel, "current", THIS.level
+    yield feature_level.FeatureLevel, "current", THIS.level
 
 
 @mutant("feature levels", scenario=level_scenarios.an_older_release_is_put_back_too_late)
 def refuse_older_releases() -> Replacements:
     """A node with an older release can connect again to members whose log it can't read."""
 
-    def too_old(self: raft_node.FeatureLevel, address: str, release: Release) -> str | None:
+    def too_old(self: feature_level.FeatureLevel, address: str, release: Release) -> str | None:
         return None
 
-    yield raft_node.FeatureLevel, "too_old", too_old
+    yield feature_level.FeatureLevel, "too_old", too_old
 
 
 @mutant("feature levels", scenario=level_scenarios.the_next_leader_has_an_older_follower)
 def part_from_older_releases() -> Replacements:
     """A node stays connected to an older release although its log now has entries that the older release can't read."""
 
-    def stay(self: raft_node.FeatureLevel) -> None:
+    def stay(self: feature_level.FeatureLevel) -> None:
         pass
 
-    yield raft_node.FeatureLevel, "_disconnect_older", stay
+    yield feature_level.FeatureLevel, "_disconnect_older", stay
 
 
 @mutant("feature levels", 5)
