@@ -496,7 +496,7 @@ async def test_work_that_ends_because_the_lock_was_lost_has_not_failed(
     """Work that raises `LockLost` because it has lost its lock starts again at once, without the pause that follows
     other errors."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
-        monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
+        monkeypatch.setattr(f"replidict.api.leadership.{pause}", 3600)
     tokens: list[int] = []
 
     async def work(held: Held) -> None:

@@ -18,8 +18,7 @@ from typing import Any
 import pytest
 
 from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError, logging_thread
-from replidict.node import calls as futures
-from replidict.node import reads as multi_key_reads
+from replidict.node import futures, key_ranges
 from replidict.threads import OwnThread, Workers
 from tests.support.clusters import Dict, free_addresses, host_of, wait_until
 from tests.support.line_interrupts import interrupted
@@ -132,7 +131,7 @@ def test_a_finalizer_between_any_two_lines_of_the_nodes_thread(tmp_path: Path, f
 import sys, threading, replidict
 path, finalizer = sys.argv[1], compile(sys.argv[2], "finalizer", "exec")
 seen, locks, leases, errors = set(), [], [], []
-names = ("node/coordination.py", "replidict/threads.py", "api/locks.py")
+names = ("node/leases.py", "node/locks.py", "replidict/threads.py", "api/locks.py")
 def trace(frame, event, _):
     if not frame.f_code.co_filename.endswith(names):
         return trace
@@ -245,7 +244,7 @@ def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
 def test_the_nodes_own_thread_does_not_wait_for_keys_in_order(d: Dict) -> None:
     """The node's own thread can read a page of keys while another thread is sorting them."""
     d.update({"b": 2, "a": 1})
-    with multi_key_reads._filling:
+    with key_ranges._filling:
         assert in_the_nodes_thread(d, lambda: d.scan()) == [("a", 1), ("b", 2)]
 
 

@@ -29,9 +29,8 @@ from replidict import (
     ReplicatedDict,
     Transaction,
 )
-from replidict.api.coordination import next_pause
+from replidict.api.leadership import next_pause
 from replidict.api.locks import give_back
-from replidict.node import coordination
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, cluster, node_of, standing_still, wait_until
 from tests.support.line_interrupts import interrupted
@@ -443,7 +442,7 @@ def test_work_that_ends_because_the_lock_was_lost_has_not_failed(d: Dict, monkey
     """If the work ends with `LockLost` because its lock was taken away, it is tried again at once, without the pause
     that follows a failure."""
     for pause in ("SHORTEST_PAUSE", "LONGEST_PAUSE"):
-        monkeypatch.setattr(f"replidict.api.coordination.{pause}", 3600)
+        monkeypatch.setattr(f"replidict.api.leadership.{pause}", 3600)
     tokens: list[int] = []
 
     def work(held: Held) -> None:
@@ -526,7 +525,7 @@ def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.Monk
     with d.lock("x"):
         holders = node_of(d).machine.coordination.locks.by_name["x"].holders
         ((request, ticket),) = holders.items()
-        monkeypatch.setattr(coordination, "pause", lambda: holders.update({request: ticket}))
+        monkeypatch.setattr("replidict.node.locks.pause", lambda: holders.update({request: ticket}))
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
             holders.clear()
             assert look()

@@ -28,7 +28,7 @@ from replidict import (
 from replidict.api import streams
 from replidict.machine import commands as cmd
 from replidict.node import calls
-from replidict.node.reads import pairs_in_order
+from replidict.node.key_ranges import pairs_in_order
 from replidict.node.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop

@@ -31,7 +31,7 @@ from replidict import (
 )
 from replidict.api.transact import LOSSES, lock_of
 from replidict.machine.state_machine import StateMachine
-from replidict.node.reads import ReadSet
+from replidict.node.read_set import ReadSet
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until

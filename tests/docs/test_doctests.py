@@ -27,7 +27,7 @@ import pytest
 import replidict
 from examples.demo import free_addresses
 from replidict import ReplicatedDict, aio
-from replidict.aio import async_dict, coordination, queues, watch
+from replidict.aio import async_dict, leadership, leases, locks, queues, watch
 from tests.support.pages import LOOPBACK
 
 CLASSES = {name: each for name in replidict.__all__ if isinstance(each := getattr(replidict, name), type)}
@@ -179,9 +179,9 @@ def test_each_field_is_explained(name: str) -> None:
 
 TWINS: list[tuple[type, type]] = [
     (async_dict.AsyncDict, ReplicatedDict),
-    (coordination.Leadership, replidict.Leadership),
-    (coordination.Lease, replidict.Lease),
-    (coordination.Lock, replidict.Lock),
+    (leadership.Leadership, replidict.Leadership),
+    (leases.Lease, replidict.Lease),
+    (locks.Lock, replidict.Lock),
     (queues.Job, replidict.Job),
     (queues.Queue, replidict.Queue),
     (queues.Stream, replidict.Stream),

@@ -16,7 +16,7 @@ from replidict.machine import commands as cmd
 from replidict.machine import key_map
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.state_machine import StateMachine
-from replidict.node.reads import pairs_in_order
+from replidict.node.key_ranges import pairs_in_order
 from tests.support.state_machine import Log, inc
 from tests.support.storage import put
 

@@ -17,8 +17,8 @@ from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
-from replidict.node import reads
-from replidict.node.reads import keys_in_order, pairs_in_order, within_a_step
+from replidict.node import key_ranges
+from replidict.node.key_ranges import keys_in_order, pairs_in_order, within_a_step
 from tests.support.clusters import Dict
 from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put
@@ -137,7 +137,7 @@ def test_a_reader_waits_for_a_command_instead_of_copying(monkeypatch: pytest.Mon
     copied = mock.Mock(side_effect=AssertionError("it was copied"))
     monkeypatch.setattr(key_map, "COPY_AT_ONCE", 1)
     monkeypatch.setattr(key_map, "pause", finish)
-    monkeypatch.setattr(reads, "pause", finish)
+    monkeypatch.setattr(key_ranges, "pause", finish)
     monkeypatch.setattr(key_map.Overlay, "copy", copied)
     monkeypatch.setattr(KeyMap, "copy", copied)
     assert read(machine) == 2

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from replidict.node.coordination import LockRequest, RequestState, Wanted, milliseconds
-
 from replidict.errors import LockLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
+from replidict.node.leases import milliseconds
+from replidict.node.locks import LockRequest, RequestState, Wanted
 from replidict.node.proposals import Write
 from replidict.protocol.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation

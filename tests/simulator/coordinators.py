@@ -14,12 +14,12 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from replidict.node.coordination import HeldLease, LockRequest, RequestState, Wanted, milliseconds
-
 from replidict.errors import LockLost, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
+from replidict.node.leases import HeldLease, milliseconds
 from replidict.node.local_node import LocalNode
+from replidict.node.locks import LockRequest, RequestState, Wanted
 from replidict.node.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
