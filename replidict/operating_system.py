@@ -19,6 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from replidict import nonblocking
+
 if sys.platform == "win32":
     import msvcrt
 else:
@@ -158,6 +160,9 @@ def socket_error(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
+PIPE_READ_BYTES = 4096
+
+
 class PipeEnd:
     """One end of a pipe that wakes a thread. On Windows it is a socket (rule 2).
 
@@ -167,18 +172,19 @@ class PipeEnd:
 
     def __init__(self, number: int, sock: socket.socket | None = None) -> None:
         self.number, self._socket = number, sock
+        self._buffer = nonblocking.Buffer(PIPE_READ_BYTES)
 
     def read(self) -> None:
         """Empty the pipe."""
         if self._socket is None:
-            os.read(self.number, 4096)
+            self._buffer.read(self.number, PIPE_READ_BYTES)
         else:
-            self._socket.recv(4096)
+            self._socket.recv(PIPE_READ_BYTES)
 
     def write(self) -> None:
         """Wake the thread at the other end. Raises `BlockingIOError` if the pipe is full."""
         if self._socket is None:
-            os.write(self.number, b"!")
+            nonblocking.write(self.number, b"!")
         else:
             self._socket.send(b"!")
 

@@ -44,6 +44,7 @@ LAYERS = [
         "errors",
         "fork_hooks",
         "logging_thread",
+        "nonblocking",
         "operating_system",
         "options",
         "security",
@@ -267,7 +268,9 @@ def test_the_state_machine_knows_no_outside() -> None:
         own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
-        shared = {"threading", "time", "weakref"} if module == "machine.key_map" else set()  # other threads read it
+        shared = {"machine.key_map": {"weakref"}, "machine.key_index": {"threading"}, "machine.gil": {"time"}}.get(
+            module, set()
+        )
         assert {folder_of(each) for each in others} <= COMPUTES | shared, f"{module}: {others}"
         called = {ast.unparse(node.func) for node in nodes(module, ast.Call)}
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module
@@ -384,6 +387,6 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
     """Code that runs in a node's threads logs through `logging_thread`. Only the interfaces for programs, and threads
     that nobody waits for, log directly."""
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
-    allowed = {"logging_thread", "aio.coordination", "api.coordination", "server.node_process", "transport.sockets"}
+    allowed = {"logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
     allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
     assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed

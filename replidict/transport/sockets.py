@@ -13,6 +13,7 @@ from typing import Any
 from pysyncobj.node import Node
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
+from replidict import nonblocking
 from replidict.errors import ReplidictError
 from replidict.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.logging_thread import LogThrottle
@@ -148,7 +149,7 @@ class SocketConnection:
                         self._on_wire = self.session.encrypt(self._on_wire)
                     if not self._on_wire:
                         break
-                sent = self.sock.send(self._on_wire)
+                sent = nonblocking.send(self.sock, self._on_wire)
                 self.taken += sent
                 self._on_wire = b"" if sent == len(self._on_wire) else memoryview(self._on_wire)[sent:]
         except BlockingIOError:
@@ -369,7 +370,7 @@ class Traffic:
         self._heard, self._moved, self._ended = heard, moved, ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
-        self._scratch = memoryview(bytearray(READ_BYTES))
+        self._buffer = nonblocking.Buffer(READ_BYTES)
 
     def add(self, connection: SocketConnection) -> None:
         """Add a connection, and poll its socket."""
@@ -387,7 +388,7 @@ class Traffic:
         sent = 0
         if session.tls is None and len(sealed) <= CHUNK_BYTES:
             try:
-                sent = connection.sock.send(sealed)
+                sent = nonblocking.send(connection.sock, sealed)
             except BlockingIOError:
                 pass
             except OSError as error:
@@ -451,13 +452,13 @@ class Traffic:
     def _read(self, connection: SocketConnection) -> None:
         room = READ_BYTES_UNAUTHENTICATED if connection.node is None else READ_BYTES
         try:
-            count = connection.sock.recv_into(self._scratch, room)
+            data = self._buffer.receive(connection.sock, room)
         except BlockingIOError:
             return
         except OSError as error:
             self._lose(connection, error)
             return
-        if not count:
+        if not data:
             self.fail(connection, "ended", "the other side closed it")
             return
         # Data on a connection that is about to be closed is ignored, except for the first message of an authenticated
@@ -466,7 +467,7 @@ class Traffic:
             return
         connection.heard_at = self._clock()
         try:
-            for event in connection.session.receive(self._scratch[:count]):
+            for event in connection.session.receive(data):
                 if connection.hear is not None:
                     connection.hear(event)
                 else:

@@ -24,6 +24,7 @@ from pathlib import Path
 
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
+from replidict import nonblocking
 from replidict.errors import ReplidictError, StorageError
 from replidict.fork_hooks import open_closed_in_child
 from replidict.operating_system import DIRECTORY, user_id
@@ -38,7 +39,7 @@ NAME = "attach"
 PATH_MAX = 100
 """The longest socket path to use, in bytes. Linux accepts up to 107, and other systems up to 103."""
 
-READ_BYTES = 256 * 1024
+READ_BYTES = 64 * 1024
 FULL_BYTES = 1024 * 1024
 """While more bytes than this are waiting to be sent, the owner of a connection should not queue any more."""
 
@@ -163,7 +164,7 @@ class UnixConnection:
         owner can react."""
         self.sock, self._poller, self._on_message, self._on_activity = sock, poller, hear, on_activity
         self._fd = sock.fileno()
-        self._reader = FrameReader(FRAME_MAX)
+        self._buffer, self._reader = nonblocking.Buffer(READ_BYTES), FrameReader(FRAME_MAX)
         self._frames: deque[bytes | memoryview] = deque()
         self.queued = 0
         """The number of bytes that are waiting to be sent."""
@@ -188,7 +189,7 @@ class UnixConnection:
 
     def _read(self) -> None:
         try:
-            data = self.sock.recv(READ_BYTES)
+            data = self._buffer.receive(self.sock, READ_BYTES)
             if not data:
                 self.dead = True
                 return
@@ -218,7 +219,7 @@ class UnixConnection:
         try:
             while self._frames and not self.dead:
                 first = self._frames[0]
-                sent = self.sock.send(first)
+                sent = nonblocking.send(self.sock, first)
                 self.queued -= sent
                 if sent == len(first):
                     self._frames.popleft()
