@@ -420,7 +420,8 @@ def create(connection: sqlite3.Connection) -> None:
 
 
 _MANY = 256  # rows per statement; using only a few sizes lets SQLite reuse prepared statements
-_SOME = 32
+ONE_STATEMENT = 32
+"""`put` writes up to this many rows with a single statement."""
 
 
 def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tuple[Any, ...]]) -> None:
@@ -428,7 +429,7 @@ def put(connection: sqlite3.Connection, head: str, tail: str, rows: Sequence[tup
     start, total = 0, len(rows)
     while start < total:
         left = total - start
-        count = _MANY if left >= _MANY else min(left, _SOME)
+        count = _MANY if left >= _MANY else min(left, ONE_STATEMENT)
         taken = rows[start : start + count]
         connection.execute(_statement(head, tail, len(taken[0]), count), list(chain.from_iterable(taken)))
         start += count

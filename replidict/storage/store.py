@@ -26,7 +26,7 @@ from replidict.errors import StorageError
 from replidict.logging_thread import Logger
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import directory, log, schema, state_table
+from replidict.storage import directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
@@ -180,11 +180,14 @@ class Store:
         """
         if self._failed is not None:
             raise self._failed
-        if not (self.log.appended or self.term_pending or self.log.cut_from is not None):  # `pending`, without a call
+        if not self.pending:
             return
         try:
             db = self._db
-            db.execute("BEGIN IMMEDIATE")
+            # A single statement is a transaction by itself. That matters because each statement releases the GIL.
+            explicit = not self._is_one_insert()
+            if explicit:
+                db.execute("BEGIN IMMEDIATE")
             if self.log.cut_from is not None:
                 db.execute("DELETE FROM log WHERE idx >= ?", (self.log.cut_from,))
                 self.large.delete_from(self.log.cut_from)
@@ -199,7 +202,8 @@ class Store:
                     self.format.upgrade_for(self.log.appended)
             if self.term_pending:
                 self._put_facts(vote=self._vote, members=self.members, pins=schema.Pins(self.pins))
-            db.execute("COMMIT")
+            if explicit:
+                db.execute("COMMIT")
             self.commits += 1
             # The entries are written twice: to the log, and later to the state table.
             self._unmeasured -= directory.COMMIT_BYTES + 2 * self.log.appended_bytes
@@ -210,6 +214,16 @@ class Store:
         except BaseException as error:
             self._fail("write", error)
             raise
+
+    def _is_one_insert(self) -> bool:
+        """Whether `commit` needs only one statement, because nothing but a few small log entries is pending."""
+        return (
+            not self.term_pending
+            and self.log.cut_from is None
+            and self.format.level == LEVEL  # otherwise an entry may upgrade the file
+            and len(self.log.appended) <= schema.ONE_STATEMENT
+            and self.log.appended_bytes <= large_values.LARGE_BYTES
+        )
 
     def update_table(self) -> None:
         """If enough changes are buffered, write some of them to the state table, and delete log entries that are no

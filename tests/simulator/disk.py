@@ -228,10 +228,14 @@ class _Connection:
             disk.strike("begin")
             self._writes = []
             return inner.execute(sql)
-        disk.strike("write")
+        alone = not inner.in_transaction  # such a statement is a whole transaction
+        for point in ("begin", "write", "commit") if alone else ("write",):
+            disk.strike(point)
         cursor = inner.execute(sql, parameters)
-        if not inner.in_transaction and self._writes:
-            self._committed()  # a statement outside a transaction is committed immediately
+        if alone:
+            if self._writes:
+                self._committed()
+            disk.strike("committed")
         return cursor
 
     def _committed(self) -> None:

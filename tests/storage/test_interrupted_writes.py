@@ -59,6 +59,7 @@ class Interrupted:
         self.error: Callable[[], BaseException] = MemoryError
         self.when = "before"
         self.struck: str | None = None
+        self.struck_commit = False
 
     def arm(self, at: int, error: Callable[[], BaseException], when: str) -> None:
         self.count, self.at, self.error, self.when = 0, at, error, when
@@ -69,6 +70,7 @@ class Interrupted:
         if self.count != self.at:
             return self._connection.execute(sql, *args)
         self.struck = sql
+        self.struck_commit = sql == "COMMIT" or (sql.startswith("INSERT") and not self._connection.in_transaction)
         if self.when == "after":
             self._connection.execute(sql, *args)
         if self.when == "rolled back" and self._connection.in_transaction:
@@ -176,7 +178,7 @@ def test_an_error_at_any_statement(base: Path, kind: str) -> None:
             found = after(left)
             missing = {key: found.get(key) for key, value in acknowledged.items() if found.get(key) != value}
             if missing:  # then the next command was committed, although that was not acknowledged
-                assert connection.struck.startswith("COMMIT") and when == "after", (connection.struck, missing)
+                assert connection.struck_commit and when == "after", (connection.struck, missing)
         shutil.rmtree(path)
 
 

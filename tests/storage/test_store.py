@@ -25,6 +25,7 @@ from replidict.storage.directory import FILE_NAME
 from replidict.storage.log import COMPACT_STEP
 from replidict.storage.state_table import GATHER_BYTES, GATHER_ENTRIES, GATHER_ROWS_AGAIN, REST_ENTRIES, STEP_BYTES
 from replidict.storage.store import CHECKPOINT_PAGES
+from replidict.version import LEVEL
 from tests.support.state_machine import reloaded
 from tests.support.storage import FRAME, Failing, Rig, after_a_crash, image, put, raised, rig, written
 
@@ -52,6 +53,24 @@ def test_one_transaction_covers_everything_gathered(tmp_path: Path) -> None:
     with after_a_crash(one) as again:
         assert (again.log.last_index, again.log.last_term) == (cut + 499, 2)
         assert (again.store.term, again.store.voted_for) == (2, "another")
+
+
+@pytest.mark.parametrize(
+    ("entries", "value", "statements"), [(1, "small", 1), (30, "small", 1), (40, "small", 4), (1, "x" * 20_000, None)]
+)
+def test_a_small_commit_is_one_statement(tmp_path: Path, entries, value, statements) -> None:
+    """Each statement releases the GIL, so a few small entries are committed by their INSERT alone. Whatever needs
+    several statements is still one transaction."""
+    with closing(raised(Rig(tmp_path, wrap=Failing), LEVEL)) as one:
+        for _ in range(entries):
+            one.append(put("k", value))
+        one.wrapped.statements.clear()
+        one.store.commit()
+        inside = one.wrapped.statements
+        assert statements in (None, len(inside))
+        assert statements == 1 or (inside[0], inside[-1]) == ("BEGIN IMMEDIATE", "COMMIT")
+        with after_a_crash(one) as again:
+            assert again.log.last_index == one.log.last_index
 
 
 def test_the_settings_of_sqlite_are_in_force(tmp_path: Path) -> None:

@@ -281,7 +281,7 @@ class Process:
         if sys.platform == "win32" and self._child is not None:
             # If a thread is killed just as it enters `select`, Wine 8 never closes its sockets, and the port stays in
             # use. So let the process kill itself in its next transaction. An idle one is safely inside `select`.
-            self._child.submit("cut", "COMMIT")
+            self._child.submit("cut", "INSERT INTO log")
             self._child.wait(1.0)
         self._end(kill=True)
 

@@ -91,7 +91,7 @@ class _Connection(sqlite3.Connection):
     def execute(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
         """Execute a statement. A commit takes simulated time."""
         cursor = super().execute(sql, parameters)
-        if sql == "COMMIT":
+        if sql == "COMMIT" or (sql.startswith("INSERT") and not self.in_transaction):
             self.disk.latency()
         return cursor
 
