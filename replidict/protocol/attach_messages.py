@@ -28,6 +28,23 @@ class _AttachMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all messages."""
 
 
+class SecuritySettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of `ReplicatedDict` that decide who can connect to the node."""
+
+    listen: str | None
+    tls: dict[str, Any] | None
+    secret: bytes | None
+    insecure: bool
+
+    def __repr__(self) -> str:
+        return "SecuritySettings(...)"  # without the secret
+
+    def differences(self, other: SecuritySettings) -> list[str]:
+        """Return the names of the arguments that differ."""
+        # Compare them encoded, because a message turns a tuple into a list.
+        return [name for name in self.__struct_fields__ if encode(getattr(self, name)) != encode(getattr(other, name))]
+
+
 class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The settings with which a node process opens its node: the validated arguments that the program gave to
     `ReplicatedDict`."""
@@ -45,6 +62,11 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     options: Options
     own_codec: bool
     """Whether the program has its own `codec=`, which the node process can't use."""
+
+    @property
+    def security(self) -> SecuritySettings:
+        """The settings that decide who can connect to the node."""
+        return SecuritySettings(self.listen, self.tls, self.secret, bool(self.insecure))
 
     def __repr__(self) -> str:
         return f"NodeSettings({self.address!r}, ...)"  # without the secret
@@ -142,6 +164,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     """The settings with which to restart the node process after a crash. None if `replidict serve` runs the node."""
     alone: bool = False
     """Whether the node founded its cluster alone, and no other node has ever been a member."""
+    security: SecuritySettings | None = None
+    """The security settings with which the node runs. None if the host's release is older than 0.4.0."""
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
@@ -236,10 +260,10 @@ def error_reply(number: int, error: ReplidictError | ValueError | OSError) -> Re
     return Reply(number, error=type(error).__name__, text=str(error))
 
 
-def raise_error(said: Reply) -> None:
+def raise_error(reply: Reply) -> None:
     """Raise the error that an answer reports, if any. Unknown error names become `ReplidictError`."""
-    if said.error:
-        raise _OTHERS.get(said.error, getattr(errors, said.error, ReplidictError))(said.text)
+    if reply.error:
+        raise _OTHERS.get(reply.error, getattr(errors, reply.error, ReplidictError))(reply.text)
 
 
 class AttachOnlyError(ReplidictError):

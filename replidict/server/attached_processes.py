@@ -137,7 +137,13 @@ class AttachedProcesses:
     """The processes attached to one node. Only the node's thread may call the methods, unless they say otherwise."""
 
     def __init__(
-        self, node: RaftNode, directory: Path, cluster: ClusterAdmin, backups: Backups, node_process: NodeProcess | None
+        self,
+        node: RaftNode,
+        directory: Path,
+        cluster: ClusterAdmin,
+        backups: Backups,
+        security: msg.SecuritySettings,
+        node_process: NodeProcess | None,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""
@@ -149,7 +155,7 @@ class AttachedProcesses:
                 f"{directory / unix.NAME}: this node can't be shared with other processes: {error}"
             ) from error
         self._node, self._directory, self._cluster, self._backups = node, directory, cluster, backups
-        self._node_process = node_process
+        self._security, self._node_process = security, node_process
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
         self._processes: dict[int, _Process] = {}
@@ -265,9 +271,15 @@ class AttachedProcesses:
             )
         else:
             process.pid, process.accepted = process.pid or message.pid, True
-            settings = None if self._node_process is None else self._node_process.settings
-            alone = node.is_founder_alone
-            self._send(process, msg.Attached(identity.cluster_id, identity.node_id, identity.address, settings, alone))
+            attached = msg.Attached(
+                cluster_id=identity.cluster_id,
+                node_id=identity.node_id,
+                address=identity.address,
+                settings=None if self._node_process is None else self._node_process.settings,
+                alone=node.is_founder_alone,
+                security=self._security,
+            )
+            self._send(process, attached)
             if message.in_use is False:
                 return
             process.leases.update(message.leases)

@@ -9,7 +9,10 @@ Rules:
    so signals to the program's process group don't reach it.
 3. The process runs as long as any program is connected. When the last program closes its dict, the process exits. If
    the last program dies instead, the process first waits `GRACE` seconds for another program to connect.
-4. Settings, including the secret, are sent through a socket. The command line contains only the directory.
+4. Settings, including the secret, are sent through a socket. The command line names only this package and the
+   directory.
+5. A frozen program has no interpreter to start. If PyInstaller has built it, a runtime hook lets the executable serve
+   as the node process. Any other program without an interpreter runs the node itself (`NodeInProgram`).
 """
 
 from __future__ import annotations
@@ -63,25 +66,11 @@ GIVE_WAY_WITHIN = 10.0
 _MARK = b"\0"
 """Separates the interpreter's own output, such as a traceback, from the answer that the new process sends."""
 
-_BEGIN = """
-import os, sys
-os.setsid()
-for number in map(int, os.listdir("/dev/fd")):
-    if number > 2: os.closerange(number, number + 1)
-if os.fork(): os._exit(0)
-import socket
-channel = socket.socket(fileno=0)
-channel.setblocking(True)
-size, lock, *_ = socket.recv_fds(channel, 4, 2)
-folders = os.fsdecode(channel.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)).split("\\0")
-sys.path += folders[1:]
-package = sys.modules["replidict"] = type(sys)("replidict")
-package.__path__ = folders[:1]
-from replidict.server.node_process import run
-run(channel, lock)
-"""
-"""The code that the new interpreter runs first. It is sent through the socket, so that `ps` shows a short command line
-with the directory. The package's `__init__` is skipped, because it imports many modules that the node doesn't need."""
+_SCRIPT = Path(__file__).parent
+"""The folder with the `__main__.py` that the new interpreter runs."""
+
+SEND_TIMEOUT = 60.0
+"""How long a program waits for a new node process to read its settings, in seconds."""
 
 _KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"}
 """The `PYTHON...` environment variables that the new interpreter gets. Others could make it import the program's
@@ -134,10 +123,10 @@ def taken_over(path: str | os.PathLike[str]) -> Directory:
         try:
             return Directory(path)
         except InUseError:
-            said, descriptors = _ask(path, msg.GiveWay())
+            reply, descriptors = _ask(path, msg.GiveWay())
             if descriptors:
                 return Directory(path, descriptors)
-            if said or clock() >= deadline:
+            if reply or clock() >= deadline:
                 raise
             time.sleep(PAUSE)  # the node process may be starting or stopping
 
@@ -149,8 +138,8 @@ def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tupl
         with suppress(OSError), unix.call(Path(path).absolute()) as sock:
             sock.settimeout(GIVE_WAY_WITHIN)
             sock.sendall(frame(msg.encode(message)))
-            said, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
-            return said, descriptors
+            reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)
+            return reply, descriptors
     return b"", []
 
 
@@ -159,6 +148,7 @@ class _Channel:
 
     def __init__(self) -> None:
         self.ours, self.theirs = socket.socketpair()
+        self.ours.settimeout(SEND_TIMEOUT)
 
     def close(self) -> None:
         self.ours.close()
@@ -170,23 +160,23 @@ class NodeStart:
 
     _first: int  # the id of the process that forks the node process, and then exits
 
-    def __init__(self, directory: Directory, settings: msg.NodeSettings) -> None:
-        """Start the process, and pass it the directory's lock. Raises `OSError` or `ReplidictError` if it can't be
-        started."""
+    def __init__(self, command: list[str], directory: Directory, settings: msg.NodeSettings) -> None:
+        """Start the process, and pass it the directory's lock. `command` is the result of `node_command`. Raises
+        `OSError` if the process can't be started."""
         self._path, self._output = directory.path, b""
         self._channel = open_closed_in_child(_Channel)
         try:
             if sys.platform == "win32":
                 raise NotImplementedError
-            python = _python()
+            environment = {name: text for name, text in os.environ.items() if name[:6] != "PYTHON" or name in _KEPT}
             # Use a descriptor above 2, because 0 to 2 (the standard streams) are replaced in the new process. If this
             # program is a daemon that has closed its standard streams, the socket may have one of those numbers.
             theirs = fcntl.fcntl(self._channel.theirs, fcntl.F_DUPFD_CLOEXEC, 3)
             try:
                 self._first = os.posix_spawn(
-                    python,
-                    [python, "-PS", "-c", f"import os; exec(os.read(0, {len(_BEGIN)}))", str(self._path)],
-                    {name: text for name, text in os.environ.items() if name[:6] != "PYTHON" or name in _KEPT},
+                    command[0],
+                    [*command, str(self._path)],
+                    environment | {"PYINSTALLER_SUPPRESS_SPLASH_SCREEN": "1"},
                     file_actions=[(os.POSIX_SPAWN_DUP2, theirs, number) for number in range(3)],
                     setsigmask=[],
                 )
@@ -195,12 +185,11 @@ class NodeStart:
             self._channel.theirs.close()
             package = Path(__file__).parents[1]
             folders = [package, package.parent, *(each for each in sys.path if os.path.isabs(each))]
-            path, said = os.fsencode("\0".join(map(str, folders))), msg.encode(settings)
+            path = os.fsencode("\0".join(map(str, folders)))
             # These errors mean that the new process has died. `is_over` will report the reason.
             with suppress(BrokenPipeError, ConnectionResetError):
-                self._channel.ours.sendall(_BEGIN.encode())
                 socket.send_fds(self._channel.ours, [len(path).to_bytes(4, "big")], directory.lock.descriptors)
-                self._channel.ours.sendall(path + frame(said))
+                self._channel.ours.sendall(path + frame(msg.encode(settings)))
         except BaseException:
             self._channel.close()
             raise
@@ -223,9 +212,9 @@ class NodeStart:
             except (BlockingIOError, TimeoutError):
                 return False
         self.close()
-        printed, mark, said = self._output.partition(_MARK)
+        printed, mark, reply = self._output.partition(_MARK)
         if mark:
-            answer = msg.decode_from_host(said)
+            answer = msg.decode_from_host(reply)
             assert isinstance(answer, msg.Reply)
             msg.raise_error(answer)
         elif printed:
@@ -251,23 +240,54 @@ def reap(pid: int | None) -> None:
             time.sleep(0.001)
 
 
-def _python() -> str:
-    """Return the path of the interpreter for the node process. This is not always `sys.executable`, which may be a
-    server that embeds Python."""
-    if getattr(sys, "frozen", False):
-        raise ReplidictError(
-            "a frozen program can't start the process that runs the node of a shared dict: run `replidict serve`, and "
-            "use ReplicatedDict.attach(), or open the dict without share=True"
-        )
+def node_command() -> list[str] | None:
+    """Return the command that starts a node process, without the directory, or None if there is none (rule 5)."""
+    if (option := getattr(sys, "_replidict_node_option", None)) is not None:  # set by the hook for PyInstaller
+        return [sys.executable, option, "start"]
+    if getattr(sys, "frozen", False) or "__compiled__" in globals():  # Nuitka sets only the latter
+        return None
+    # `sys.executable` may be a server that embeds Python.
     version = "python{}.{}".format(*sys.version_info)
-    found = [sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))]
-    for each in found:
+    for each in (sys.executable, *(f"{prefix}/bin/{version}" for prefix in (sys.prefix, sys.base_exec_prefix))):
         if os.path.basename(each or "").startswith("python") and os.access(each, os.X_OK):
-            return each
-    raise ReplidictError(
-        f"no Python interpreter was found to run the node of a shared dict: tried {', '.join(map(str, found))}. Run "
-        "`replidict serve`, and use ReplicatedDict.attach()"
-    )
+            return [each, "-PS", str(_SCRIPT)]
+    return None
+
+
+class NodeInProgram:
+    """The node of a shared dict, in a program that can't start a node process (rule 5). The program attaches to it like
+    all others. When the program closes its dict, one of the others takes over."""
+
+    def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec) -> None:
+        """Open the node. Raises the same errors as `OpenNode`, or `AttachOnlyError`."""
+        self._process = NodeProcess(settings)
+        self._host = _open(directory, self._process, codec)
+
+    def close(self) -> None:
+        """Close the node, and all connections to it."""
+        self._host.close()
+        with suppress(Empty):
+            while True:
+                self._process.gone.get_nowait()[1].close()
+
+
+def _open(directory: Directory, process: NodeProcess, codec: Codec) -> OpenNode:
+    """Open the node, and let programs attach. If that fails, the directory is released."""
+    settings = process.settings
+    try:
+        open_it = opener(settings, codec)
+        if settings.address == NO_NETWORK and member_of(directory.path) not in (None, NO_NETWORK):
+            raise msg.AttachOnlyError
+    except BaseException:
+        directory.close()
+        raise
+    host = open_it(directory, shared=True)
+    try:
+        host.share(process)
+    except BaseException:
+        host.close()
+        raise
+    return host
 
 
 # -- in the new process -----------------------------------------------------------------------------------------------
@@ -288,14 +308,18 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
     process = NodeProcess(settings)
     life = _Lifetime(process)
+    logger = logging.getLogger("replidict")
+    logger.addHandler(process)
+    logger.setLevel(logging.DEBUG)
     host = None
     try:
-        host = _open(path, lock, process)
+        host = _open(Directory(path, lock), process, _NoCodec() if settings.own_codec else DEFAULT_CODEC)
         answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
         answer = msg.error_reply(0, error)
     with suppress(OSError):  # raised if the program has exited, or has found another node process
         channel.sendall(_MARK + msg.encode(answer))
+        channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too
     channel.detach()
     nothing = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
@@ -303,25 +327,6 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     if host is not None:
         life.spend(host)
     os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
-
-
-def _open(path: Path, lock: list[int], process: NodeProcess) -> OpenNode:
-    settings = process.settings
-    open_it = opener(settings, _NoCodec() if settings.own_codec else DEFAULT_CODEC)
-    logger = logging.getLogger("replidict")
-    logger.addHandler(process)
-    logger.setLevel(logging.DEBUG)
-    directory = Directory(path, lock)
-    if settings.address == NO_NETWORK and member_of(path) not in (None, NO_NETWORK):
-        directory.close()
-        raise msg.AttachOnlyError
-    host = open_it(directory, shared=True)
-    try:
-        host.share(process)
-    except BaseException:
-        host.close()
-        raise
-    return host
 
 
 class _NoCodec:

@@ -187,7 +187,7 @@ class OpenNode:
         self.stop_callbacks = StopCallbacks()
         # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
         self._to_start = {"threads": True}
-        options = settings.options
+        self._security_settings, options = settings.security, settings.options
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
@@ -370,7 +370,9 @@ class OpenNode:
         it.
         """
         self._attached = self.node.call(
-            lambda: AttachedProcesses(self.node, self.directory.path, self.cluster, self.backups, node_process)
+            lambda: AttachedProcesses(
+                self.node, self.directory.path, self.cluster, self.backups, self._security_settings, node_process
+            )
         ).result()
 
     def status(self) -> Status:

@@ -37,7 +37,7 @@ from replidict.options import NO_NETWORK, Options
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
-from replidict.server.node_process import PAUSE, NodeStart, joining, reap
+from replidict.server.node_process import PAUSE, NodeInProgram, NodeStart, joining, node_command, reap
 from replidict.server.open_node import (
     REVOKE_TIMEOUT,
     StopCallbacks,
@@ -159,7 +159,7 @@ class AttachedAdmin:
 #
 # Rules:
 #
-# 1. No program runs the node itself. Each program has its own copy of the dict and attaches to the node process, which
+# 1. The node has its own process. Each program has its own copy of the dict and attaches to the node process, which
 #    the first program starts (see `node_process`). If the node process dies, one of the programs starts a new one, and
 #    locks, leases and watches continue.
 # 2. Opening a dict only connects to the node process. The copy and the thread are created on first use, so a program
@@ -200,6 +200,7 @@ class SharedNode:
         self.path = absolute(path)
         self.stop_callbacks = StopCallbacks()
         self._settings, self._attach_only, self._timeout = settings, settings is None, patience
+        self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
         self._log_throttle = LogThrottle(str(self.path))
         self._closing = False
         self._node = self.bare_node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
@@ -217,6 +218,7 @@ class SharedNode:
         """The connection that `_connect` opened. When the copy is first used, it takes over the connection, and this
         attribute becomes None."""
         self._starting: NodeStart | None = None
+        self._in_program: NodeInProgram | None = None
         self._start_at = float("-inf")
         self._node_pid: int | None = None
         self._waker: Waker | None = None
@@ -305,10 +307,25 @@ class SharedNode:
         program was given the node's `address=`."""
         if self._attach_only:
             return
+        self._compare_security(said)
         if said.settings is not None:
             self._settings = said.settings
         elif said.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
             self._settings = None
+
+    def _compare_security(self, attached: msg.Attached) -> None:
+        """Log a warning if the node runs with other security settings than this program has given. This is not an
+        error, because a server that reloads starts its new workers while the old ones keep the old node running."""
+        running = attached.security if attached.settings is None else attached.settings.security
+        if running is None or self._given is None or self._given.address == NO_NETWORK:
+            return
+        if names := ", ".join(f"{name}=" for name in self._given.security.differences(running)):
+            why = (
+                f"this program's {names} has no effect: the node of this shared dict is already running with a "
+                "different setting, which stays in force. To change it, stop all programs that use the dict, and "
+                "`replidict serve` if it runs the node, then start them again"
+            )
+            self._log_throttle.log(names, clock(), why)
 
     def _find(self, seconds: float = 0.0) -> socket.socket | None:
         """Return a connection to the node process, or None if it is not running yet. In that case, try to start the
@@ -333,6 +350,8 @@ class SharedNode:
         elif starting is None:
             if not self._start_node():
                 time.sleep(seconds)
+            elif self._starting is None:  # this program runs the node, which is already listening
+                return self._find()
         else:
             self._starting = None
             try:
@@ -349,8 +368,17 @@ class SharedNode:
             return False
         reap(self._node_pid)
         try:
-            self._starting = NodeStart(Directory(self.path), self._settings)
+            directory = Directory(self.path)
+            if (command := node_command()) is not None:
+                self._starting = NodeStart(command, directory, self._settings)
+            else:
+                failed, self._in_program = self._in_program, NodeInProgram(directory, self._settings, self._codec)
+                if failed is not None:
+                    failed.close()
         except InUseError:
+            return False
+        except msg.AttachOnlyError:
+            self._settings = None
             return False
         except (OSError, StorageError) as error:
             cause = error.__cause__
@@ -453,6 +481,8 @@ class SharedNode:
         starting, self._starting = self._starting, None
         if starting is not None:
             starting.close()
+        if self._in_program is not None:
+            self._in_program.close()
         if can_wait:
             self._log_writer.join()
             self._await_end()

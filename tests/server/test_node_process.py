@@ -5,20 +5,24 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import trustme
 
+import replidict
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.server import node_process, shared_node
 from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
-from tests.support.share import is_free, kill_node, node_processes, opened, running
+from tests.support.share import is_free, kill_node, node_processes, opened, running, served
 
 pytestmark = pytest.mark.slow
 
@@ -39,9 +43,18 @@ def program(path: Path, text: str) -> subprocess.Popen[bytes]:
     return started
 
 
-def _begin_with(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
-    begin = node_process._BEGIN.replace("from replidict", f"{first}\nfrom replidict")
-    monkeypatch.setattr(node_process, "_BEGIN", begin)
+@pytest.fixture
+def begin_with(tmp_path_factory, monkeypatch):
+    """A function that makes node processes run some code before they open the node."""
+
+    def patch(first):
+        script = (node_process._SCRIPT / "__main__.py").read_text()
+        imported = "    from replidict.server.node_process import run\n"
+        folder = tmp_path_factory.mktemp("script")
+        (folder / "__main__.py").write_text(script.replace(imported, f"    exec({first!r}, globals())\n{imported}", 1))
+        monkeypatch.setattr(node_process, "_SCRIPT", folder)
+
+    return patch
 
 
 def test_many_start_one(tmp_path: Path) -> None:
@@ -140,6 +153,79 @@ def test_nothing_of_the_program_is_inherited(tmp_path: Path) -> None:
     os.close(read)
 
 
+def test_ps_shows_replidict_and_the_directory(tmp_path):
+    """The command line of the node process names this package and the directory, and contains no code."""
+    with opened(tmp_path / "d"):
+        _, *words = Path(f"/proc/{running(tmp_path / 'd')}/cmdline").read_text().split("\0")[:-1]
+    assert words == ["-PS", str(Path(replidict.__file__).parent / "server"), str(tmp_path / "d")]
+
+
+def test_the_package_may_be_in_a_zip_file(tmp_path):
+    """A program that imports replidict from a zip file, as a zipapp does, can start a node process."""
+    with zipfile.ZipFile(tmp_path / "app.zip", "w") as archive:
+        for file in Path(replidict.__file__).parent.rglob("*.py"):
+            archive.write(file, file.relative_to(Path(replidict.__file__).parents[1]))
+        text = "import replidict\nwith replidict.ReplicatedDict('d', share=True, timeout=60): print(replidict.__file__)"
+        archive.writestr("__main__.py", text)
+    assert b"app.zip" in subprocess.check_output([sys.executable, "app.zip"], cwd=tmp_path)
+
+
+@pytest.mark.parametrize("default", [0.0, 1e-6])
+def test_a_default_timeout_for_sockets_has_no_effect(tmp_path, monkeypatch, default):
+    """No socket of the package depends on `socket.setdefaulttimeout`: neither the one to a new node process that is
+    faster than the program, nor those of attached processes, members and clients."""
+    spawn = os.posix_spawn
+
+    def spawn_and_let_it_run(*arguments, **named):
+        pid = spawn(*arguments, **named)
+        wait_until(lambda: Path(f"/proc/{pid}/stat").read_text().split()[2] in "SZ", "it has to wait, or has exited")
+        return pid
+
+    monkeypatch.setattr(os, "posix_spawn", spawn_and_let_it_run)
+    monkeypatch.setattr(sys, "path", [*sys.path, *["/" + "x" * 200] * 2000])  # more than a socket's buffer holds
+    first, second = free_addresses(2)
+    socket.setdefaulttimeout(default)
+    try:
+        with (
+            opened(tmp_path / "d", address=first, timeout=60.0) as d,
+            opened(tmp_path / "e", address=second, join=first, share=False, timeout=60.0) as member,
+        ):
+            member["large"] = bytes(2**20)
+            assert d.get("large", linearizable=True) == bytes(2**20)
+    finally:
+        socket.setdefaulttimeout(None)
+
+
+@pytest.mark.parametrize("host", ["node process", "serve"])
+def test_other_security_settings_are_a_warning(tmp_path, caplog, host):
+    """If the running node has other security settings than a program gives, a warning names them, without values."""
+    (address,) = free_addresses(1)
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca")
+    ca.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
+    tls = TLS(cert=tmp_path / "pem", key=tmp_path / "pem", ca=tmp_path / "ca", names=["one"])
+
+    def warning(**arguments):
+        caplog.clear()
+        opened(tmp_path / "d", **arguments).close()
+        assert SECRET not in caplog.text
+        return "".join(re.findall("this program's (.*) has no effect", caplog.text))
+
+    def node(**arguments):
+        if host == "serve":
+            return served(tmp_path / "d", address=address, options=QUICK, **arguments)
+        return opened(tmp_path / "d", address=address, **arguments)
+
+    with node(secret=SECRET):
+        assert warning() == warning(address=address, secret=SECRET.encode()) == ""
+        assert warning(address=address, secret=SECRET + "!") == warning(address=address) == "secret="
+        assert warning(address=address, tls=tls) == "tls=, secret="
+        assert warning(address=address, secret=SECRET, insecure=True, listen=address) == "listen=, insecure="
+    with node(tls=tls):
+        assert warning(address=address, tls=tls) == ""
+        assert warning(address=address, tls=replace(tls, names=["two"])) == "tls="
+
+
 def test_the_secret_is_not_shown(tmp_path: Path) -> None:
     """The secret is neither in the node process's command line or environment nor in a file."""
     (address,) = free_addresses(1)
@@ -213,11 +299,9 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
             assert new["a"] == 1
 
 
-def test_the_program_logs_for_the_node(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
     """Log records of the node process are logged in the program, under the same logger's name."""
-    _begin_with(monkeypatch, "from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
+    begin_with("from replidict.transport import dialing; dialing.MISSED_AFTER = 0.0")
     addresses = free_addresses(2)
     with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
         assert d.status().address == addresses[0]
@@ -287,7 +371,7 @@ print("ready", flush=True)
     assert first.returncode == 0
 
 
-def test_a_node_that_fails_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_fails_again(tmp_path, begin_with):
     """If the disk fails, the node is started again, once. If it soon fails again, every call raises the reason."""
     fail = """
 from replidict.errors import StorageError
@@ -298,7 +382,7 @@ def commit(self, commit_index=0, commit=Store.commit):
     return commit(self, commit_index)
 Store.commit = commit
 """
-    _begin_with(monkeypatch, fail)
+    begin_with(fail)
     stopped: list[ReplidictError] = []
     with opened(tmp_path / "d", timeout=60.0) as d:
         d.on_stop(stopped.append)
@@ -312,18 +396,18 @@ Store.commit = commit
             assert again["a"] == 1
 
 
-def test_a_node_process_that_fails_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_process_that_fails_at_once(tmp_path, begin_with):
     """If the new interpreter fails, the program's exception contains what it printed."""
-    _begin_with(monkeypatch, "import nothing_of_that_name")
+    begin_with("import nothing_of_that_name")
     with pytest.raises(ReplidictError, match="No module named 'nothing_of_that_name'"):
         opened(tmp_path / "d")
     assert is_free(tmp_path / "d")
 
 
-def test_a_node_process_that_is_killed_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_process_that_is_killed_at_once(tmp_path, begin_with):
     """If the node process is killed while it starts, the program starts another one."""
     once = str(tmp_path / "once")
-    _begin_with(monkeypatch, f"if not os.path.exists({once!r}): os.mkdir({once!r}); os.kill(os.getpid(), 9)")
+    begin_with(f"if not os.path.exists({once!r}): os.mkdir({once!r}); os.kill(os.getpid(), 9)")
     with opened(tmp_path / "d", timeout=60.0) as d:
         assert d.set("a", 1) == 1
     assert Path(once).exists()

@@ -1,0 +1,56 @@
+"""`share=True` in frozen programs, which have no interpreter to start as the node process."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.clusters import wait_until
+from tests.support.share import is_free, opened, running
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = """
+import sys
+from replidict import Options, ReplicatedDict
+
+with ReplicatedDict(sys.argv[1], share=True, timeout=120, options=Options(durability="process")) as d:
+    print(d.increment("starts"), flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_pyinstaller(tmp_path):
+    """A one-file executable starts itself as the node process, without running the program's code there. That process
+    outlives the program, and removes its unpacked files when it exits."""
+    (tmp_path / "program.py").write_text(PROGRAM)
+    unused = [f"--exclude-module={name}" for name in ("numpy", "pandas", "setuptools", "tkinter")]  # to build faster
+    build = [sys.executable, "-m", "PyInstaller", "--onefile", "--log-level=WARN", *unused, "program.py"]
+    subprocess.run(build, cwd=tmp_path, env=os.environ | {"PYINSTALLER_CONFIG_DIR": str(tmp_path)}, check=True)
+    path, unpacked = tmp_path / "d", tmp_path / "unpacked"
+    unpacked.mkdir()
+    command, environment = [tmp_path / "dist" / "program", path], os.environ | {"TMPDIR": str(unpacked)}
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
+        assert program.stdout.readline() == b"1\n"
+        node = running(path)
+        with opened(path, timeout=60.0) as d:
+            assert program.communicate() == (b"", None)
+            assert program.returncode == 0
+            assert d.increment("starts") == 2
+            assert running(path) == node
+            assert len(list(unpacked.iterdir())) == 1
+    wait_until(lambda: is_free(path) and not list(unpacked.iterdir()), "nothing is left")
+
+
+def test_other_frozen_programs_run_the_node_themselves(tmp_path, monkeypatch):
+    """Without the hook, the first program runs the node. When it closes its dict, another one takes over."""
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with opened(tmp_path / "d", timeout=0.0):
+        assert running(tmp_path / "d") == os.getpid()
+    with opened(tmp_path / "d") as first, opened(tmp_path / "d") as second:
+        assert [first.increment("n"), second.increment("n")] == [1, 2]
+        assert first.status().sharing == "host"
+        first.close()
+        assert second.increment("n") == 3
+    assert is_free(tmp_path / "d")
