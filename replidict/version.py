@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
-LEVEL = 3
-"""The highest feature level that this release supports. Release 0.1.0 had level 1, and 0.2.0 had level 2."""
+LEVEL = 4
+"""The highest feature level that this release supports."""
+
+EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
+"""The highest feature level of each earlier release."""
 
 
 class Release(NamedTuple):

@@ -6,14 +6,17 @@ Rules:
 2. Tags are never reused. Fields are only added at the end, with a default, so that old logs stay readable.
 3. `decode` raises `ValueError` for commands of later releases. Any other error, such as `MemoryError`, is a problem
    with this machine, not with the command.
+4. Each operation declares its feature level. Once a level is released, its commands and operations never change: see
+   `tests/compat/test_released_commands.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeAlias
+from collections.abc import Callable, Sequence
+from typing import ClassVar, TypeAlias
 
 import msgspec
+from typing_extensions import override
 
 from replidict.errors import StorageError
 
@@ -21,78 +24,137 @@ from replidict.errors import StorageError
 class _Operation(msgspec.Struct, frozen=True, array_like=True):
     """An atomic change to the state."""
 
+    level: ClassVar[int]
+    """The feature level that the cluster must have reached before this operation is proposed."""
 
-class Put(_Operation, frozen=True, tag=1):
+    def needs_time(self) -> bool:
+        """Whether the effect depends on the clock, so that the leader must append a `Tick` first."""
+        return False
+
+    def stored_values(self) -> Sequence[bytes]:
+        """Return the encoded values that this operation may store, in the order in which they are encoded. If there are
+        any, the operation is refused while the disk is full."""
+        return ()
+
+    def named_keys(self) -> Sequence[bytes]:
+        """Return the encoded keys that this operation reads or writes by name."""
+        return ()
+
+
+class _KeyOperation(_Operation, frozen=True):
+    """An operation on one key."""
+
+    key: bytes
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return (self.key,)
+
+
+class Put(_KeyOperation, frozen=True, tag=1):
     """Store a value. Returns the revision."""
 
-    key: bytes
+    level: ClassVar[int] = 1
     value: bytes
 
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
-class Add(_Operation, frozen=True, tag=2):
+
+class Add(_KeyOperation, frozen=True, tag=2):
     """Store a value if the key is absent. Returns whether it was stored."""
 
-    key: bytes
+    level: ClassVar[int] = 1
     value: bytes
 
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
-class SetDefault(_Operation, frozen=True, tag=3):
+
+class SetDefault(_KeyOperation, frozen=True, tag=3):
     """Store a value if the key is absent. Returns the value that the key has afterwards."""
 
-    key: bytes
+    level: ClassVar[int] = 1
     value: bytes
 
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
-class Delete(_Operation, frozen=True, tag=4):
+
+class Delete(_KeyOperation, frozen=True, tag=4):
     """Remove a key. Returns whether it was present."""
 
-    key: bytes
+    level: ClassVar[int] = 1
 
 
-class Pop(_Operation, frozen=True, tag=5):
+class Pop(_KeyOperation, frozen=True, tag=5):
     """Remove a key. Returns its value, or None if it was absent."""
 
-    key: bytes
+    level: ClassVar[int] = 1
 
 
 class PopItem(_Operation, frozen=True, tag=6):
     """Remove the key that was inserted last. Returns [key, value], or None if the map is empty."""
 
+    level: ClassVar[int] = 1
+
 
 class Update(_Operation, frozen=True, tag=7):
     """Store many values as one change. Returns the revision that they all get."""
 
+    level: ClassVar[int] = 1
     items: list[tuple[bytes, bytes]]
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return [value for _, value in self.items]
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return [key for key, _ in self.items]
 
 
 class Clear(_Operation, frozen=True, tag=8):
     """Remove everything. Returns how many keys there were."""
 
+    level: ClassVar[int] = 1
 
-class CompareAndSet(_Operation, frozen=True, tag=9):
+
+class CompareAndSet(_KeyOperation, frozen=True, tag=9):
     """Store a value if the current one equals `expected` (the decoded values are compared with `==`). Returns whether
     it was stored."""
 
-    key: bytes
+    level: ClassVar[int] = 1
     expected: bytes
     value: bytes
 
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
-class Replace(_Operation, frozen=True, tag=10):
+
+class Replace(_KeyOperation, frozen=True, tag=10):
     """Store a value if the current one has this revision. Returns whether it was stored."""
 
-    key: bytes
+    level: ClassVar[int] = 1
     value: bytes
     revision: int
 
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
-class Remove(_Operation, frozen=True, tag=40):
+
+class Remove(_KeyOperation, frozen=True, tag=40):
     """Remove a key if its value has this revision. With `last`, it must also be the key that was inserted last.
 
     Returns True if the key was removed, False if a condition was not met, or None if there was nothing to remove.
     """
 
-    key: bytes
+    level: ClassVar[int] = 2
     revision: int
     last: bool = False
 
@@ -104,58 +166,91 @@ class Take(_Operation, frozen=True, tag=41):
     Returns [key, value] if the key was removed, False if it was kept, or None if there was nothing to remove.
     """
 
+    level: ClassVar[int] = 2
     key: bytes | None = None
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return () if self.key is None else (self.key,)
 
 
 class DeletePrefix(_Operation, frozen=True, tag=42):
     """Remove all str keys that begin with a prefix, as one change. Returns how many there were."""
 
+    level: ClassVar[int] = 3
     prefix: str
 
 
-class Increment(_Operation, frozen=True, tag=31):
+class Increment(_KeyOperation, frozen=True, tag=31):
     """Add `by` to the value of a key, or to `default` if the key is absent.
 
     Returns the new value, None if the two values can't be added, or False if their sum can't be stored. `by` and
     `default` are encoded with the built-in codec.
     """
 
-    key: bytes
+    level: ClassVar[int] = 2
     by: bytes
     default: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (b"",)  # a placeholder for the sum, which is not known yet
 
 
 class IncrementExpiring(Increment, frozen=True, tag=43):
     """An `Increment` that makes a new key expire after `ttl_ms` milliseconds. A key that already exists keeps its
     expiry."""
 
+    level: ClassVar[int] = 3
     ttl_ms: int
 
+    @override
+    def needs_time(self) -> bool:
+        return True
 
-class Rewrite(_Operation, frozen=True, tag=32):
+
+class Rewrite(_KeyOperation, frozen=True, tag=32):
     """Store a value within a transaction, and keep the key's expiry."""
 
-    key: bytes
+    level: ClassVar[int] = 2
     value: bytes
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
 
 class Append(_Operation, frozen=True, tag=44):
     """Append a value to a stream, and return the new entry's number. If the stream then has more than `keep` entries,
     the oldest ones are removed."""
 
+    level: ClassVar[int] = 3
     prefix: str
     value: bytes
     keep: int | None
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
 
 class PutJob(_Operation, frozen=True, tag=45):
     """Add a job to a queue, and return the job's number. Jobs with a lower `priority` come first. The job becomes
     available after `rest_ms` milliseconds."""
 
+    level: ClassVar[int] = 3
     prefix: str
     value: bytes
     priority: int
     rest_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.rest_ms > 0
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return (self.value,)
 
 
 class TakeJob(_Operation, frozen=True, tag=46):
@@ -166,6 +261,7 @@ class TakeJob(_Operation, frozen=True, tag=46):
     False.
     """
 
+    level: ClassVar[int] = 3
     prefix: str
     request: int
     lease: int
@@ -177,14 +273,19 @@ class GiveBackJob(_Operation, frozen=True, tag=47):
     milliseconds. If `rest_ms` is None, exponential backoff is used (see also `queues.UNSEEN`). Returns True if the
     request held a job, False if it was still waiting, and None if there is no such request."""
 
+    level: ClassVar[int] = 3
     request: int
     rest_ms: int | None
 
+    @override
+    def needs_time(self) -> bool:
+        return True
 
-class FinishJob(_Operation, frozen=True, tag=48):
+
+class FinishJob(_KeyOperation, frozen=True, tag=48):
     """Remove the key of a job. Refused with `LeaseLost` if this request does not hold the job."""
 
-    key: bytes
+    level: ClassVar[int] = 3
     request: int
 
 
@@ -192,6 +293,7 @@ class AdoptEntries(_Operation, frozen=True, tag=49):
     """Create a stream, or a queue if `jobs` is True. Existing keys that consist of `prefix` and 16 digits, such as
     imported ones, become its entries. Does nothing if the prefix already has a stream or queue."""
 
+    level: ClassVar[int] = 3
     prefix: str
     jobs: bool
     empty_at: int = 0
@@ -205,11 +307,24 @@ class Transact(_Operation, frozen=True, tag=30):
     have changed. This list is empty if only the check of `whole` failed. If an increment fails, returns its key.
     """
 
+    level: ClassVar[int] = 2
     checks: list[tuple[bytes, int | None]]
     """The keys that the transaction has read, each with the revision that it had then, or None if it was absent."""
     writes: list[Write]
     whole: int | None = None
     """The revision of the whole map when the transaction read it. None if the transaction depends only on `checks`."""
+
+    @override
+    def needs_time(self) -> bool:
+        return any(write.needs_time() for write in self.writes)
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return [value for write in self.writes for value in write.stored_values()]
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return [key for key, _ in self.checks] + [key for write in self.writes for key in write.named_keys()]
 
 
 class Expiring(_Operation, frozen=True, tag=11):
@@ -218,9 +333,22 @@ class Expiring(_Operation, frozen=True, tag=11):
     Returns the result of the write. Refused with `LeaseLost` if the lease is not open.
     """
 
+    level: ClassVar[int] = 2
     operation: Put | Add | CompareAndSet | Replace
     ttl_ms: int | None
     lease: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return self.operation.named_keys()
 
 
 Write: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
@@ -230,35 +358,63 @@ Write: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
 class Fenced(_Operation, frozen=True, tag=12):
     """A write that is refused with `LockLost` unless the lock `name` is still held with this token."""
 
+    level: ClassVar[int] = 2
     name: str
     token: int
     operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact
 
+    @override
+    def needs_time(self) -> bool:
+        return self.operation.needs_time()
 
-class Expire(_Operation, frozen=True, tag=13):
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+    @override
+    def named_keys(self) -> Sequence[bytes]:
+        return self.operation.named_keys()
+
+
+class Expire(_KeyOperation, frozen=True, tag=13):
     """Set a key's time to live, or make the key permanent if `ttl_ms` is None. Returns whether the key is present."""
 
-    key: bytes
+    level: ClassVar[int] = 2
     ttl_ms: int | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.ttl_ms is not None
 
 
 class OpenLease(_Operation, frozen=True, tag=14):
     """Grant a lease that ends after `ttl_ms` milliseconds without a renewal. The requesting process chooses the id of
     the lease at random."""
 
+    level: ClassVar[int] = 2
     lease: int
     ttl_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return True
 
 
 class RenewLeases(_Operation, frozen=True, tag=15):
     """Renew each of these leases for its full ttl. Returns how many of them are still open."""
 
+    level: ClassVar[int] = 2
     leases: list[int]
+
+    @override
+    def needs_time(self) -> bool:
+        return True
 
 
 class EndLeases(_Operation, frozen=True, tag=16):
     """End leases, remove their keys, and release their locks and jobs. Returns how many of the leases were open."""
 
+    level: ClassVar[int] = 2
     leases: list[int]
 
 
@@ -270,6 +426,7 @@ class Acquire(_Operation, frozen=True, tag=17):
     `info` is the program's own description of the holder.
     """
 
+    level: ClassVar[int] = 2
     name: str
     request: int
     lease: int
@@ -279,11 +436,16 @@ class Acquire(_Operation, frozen=True, tag=17):
     holder: str
     info: str
 
+    @override
+    def needs_time(self) -> bool:
+        return True
+
 
 class ReleaseLock(_Operation, frozen=True, tag=18):
     """Release a lock or leave its queue. Returns True if the request held the lock, False if it was still waiting, or
     None if there is no such request."""
 
+    level: ClassVar[int] = 2
     name: str
     request: int
 
@@ -291,6 +453,7 @@ class ReleaseLock(_Operation, frozen=True, tag=18):
 class BreakLock(_Operation, frozen=True, tag=19):
     """Take a lock away from the holder with this token. Returns whether there was such a holder."""
 
+    level: ClassVar[int] = 2
     name: str
     token: int
 
@@ -332,24 +495,6 @@ Operation: TypeAlias = (
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
 """The result of one operation. A str means that the operation was refused, and has the form
 "ErrorName: message"."""
-
-OF_TIME = frozenset(
-    {Transact, Expiring, Fenced, Expire, OpenLease, RenewLeases, Acquire, PutJob, GiveBackJob, IncrementExpiring}
-)
-"""The operations for which `needs_time` may be true."""
-
-
-def needs_time(operation: Operation | Write) -> bool:
-    """Whether the effect of an operation depends on the clock."""
-    if type(operation) not in OF_TIME:
-        return False
-    if isinstance(operation, Fenced):
-        return needs_time(operation.operation)
-    if isinstance(operation, Transact):
-        return any(map(needs_time, operation.writes))
-    if isinstance(operation, PutJob):
-        return operation.rest_ms > 0
-    return not isinstance(operation, Expiring | Expire) or operation.ttl_ms is not None
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True):
@@ -419,18 +564,6 @@ class TimedBatch(Batch, frozen=True, tag=7):
 
 
 Command: TypeAlias = NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch
-
-LEVEL_OF: dict[type, int] = {
-    **dict.fromkeys((NoOp, OpenSession, Batch, Configuration), 1),
-    **dict.fromkeys((Put, Add, SetDefault, Delete, Pop, PopItem, Update, Clear, CompareAndSet, Replace), 1),
-    **dict.fromkeys((Tick, TimedBatch, Remove, Take, Increment, Rewrite, Transact, Expiring, Fenced, Expire), 2),
-    **dict.fromkeys((OpenLease, RenewLeases, EndLeases, Acquire, ReleaseLock, BreakLock), 2),
-    **dict.fromkeys(
-        (DeletePrefix, IncrementExpiring, Append, PutJob, TakeJob, GiveBackJob, FinishJob, AdoptEntries), 3
-    ),
-}
-"""The feature level that each command and operation needs. `RaiseLevel` is omitted, because it may be proposed at any
-level. Once a level is released, its entries here never change: see `tests/compat/test_released_commands.py`."""
 
 encode = msgspec.msgpack.Encoder().encode
 decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode

@@ -27,6 +27,7 @@ from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
+from typing import get_args
 
 import msgspec
 
@@ -47,7 +48,6 @@ from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOp
 from replidict.node.interfaces import Consensus, Level
 from replidict.node.statistics import Statistics
 from replidict.options import Options
-from replidict.storage.large_values import stored_by, stores_value
 
 WINDOW = 4
 """The maximum number of batches in flight."""
@@ -66,7 +66,7 @@ REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in 
 """The errors with which the state machine refuses an operation that was valid when it was sent."""
 
 
-_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind, level in cmd.LEVEL_OF.items() if level == 1)}
+_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
 """Frequent operations whose callers check all arguments themselves."""
 
 
@@ -85,7 +85,7 @@ class Write:
         self, operation: cmd.Operation, size: int, done: Callable[[], object], before: cmd.Operation | None = None
     ) -> None:
         self.operation, self.size, self.done = operation, size, done
-        self.level = cmd.LEVEL_OF[type(operation)]
+        self.level = operation.level
         if type(operation) not in _CHECKED:
             cmd.check(operation)
         self.result: cmd.Result = None
@@ -275,12 +275,12 @@ class Proposals:
             try:
                 room = self._engine.forwarding.has_room(size)
                 if not room:  # `size` also counts values that are only returned
-                    stored = sum(len(value) for write in writes for value in stored_by(write.operation))
+                    stored = sum(len(value) for write in writes for value in write.operation.stored_values())
                     room = stored < size and self._engine.forwarding.has_room(stored)
             except BaseException:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
-            if not room and any(stores_value(write.operation) for write in writes):
+            if not room and any(write.operation.stored_values() for write in writes):
                 patience = 0.0 if self._engine.forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
                 if self._engine.clock() < writes[0].since + patience:
                     self._put_back(writes)
@@ -341,7 +341,7 @@ class Proposals:
         """Refuse writes that store a value, and return the others (rule 6)."""
         others = []
         for write in writes:
-            if stores_value(write.operation):
+            if write.operation.stored_values():
                 self._refuse([write], DiskFull(self._disk_full()))
             else:
                 others.append(write)
@@ -363,7 +363,7 @@ class Proposals:
         for write in batch.writes:
             operations.append(write.operation)
             size += write.size
-            timed = timed or (type(write.operation) in cmd.OF_TIME and cmd.needs_time(write.operation))
+            timed = timed or write.operation.needs_time()
         kind = cmd.TimedBatch if timed else cmd.Batch
         encode = cmd.encode if size < LARGE else encode_large
         return encode(kind(self._session, batch.sequence, acknowledged, operations))

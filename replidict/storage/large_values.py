@@ -212,35 +212,9 @@ def values(command: cmd.Command) -> Iterator[bytes]:
     """Yield the encoded values that a command may store, in the order in which they appear in it."""
     if isinstance(command, cmd.Batch):
         for operation in command.operations:
-            yield from stored_by(operation)
+            yield from operation.stored_values()
 
 
-def stores_value(operation: cmd.Operation | cmd.Write) -> bool:
-    """Whether an operation may store a value, and is therefore refused while the disk is full. This includes
-    increments: they can create keys, even though the command doesn't contain the resulting value."""
-    match operation:
-        case cmd.Increment():
-            return True
-        case cmd.Transact():
-            return any(map(stores_value, operation.writes))
-        case cmd.Fenced():
-            return stores_value(operation.operation)
-    return next(stored_by(operation), None) is not None
-
-
-def stored_by(operation: cmd.Operation | cmd.Write) -> Iterator[bytes]:
-    """Yield the encoded values that one operation may store."""
-    match operation:
-        case (
-            cmd.Put() | cmd.Add() | cmd.SetDefault() | cmd.CompareAndSet() | cmd.Replace() | cmd.Rewrite()
-            | cmd.Append() | cmd.PutJob()
-        ):  # fmt: skip
-            yield operation.value
-        case cmd.Update(items):
-            for _, value in items:
-                yield value
-        case cmd.Transact():
-            for write in operation.writes:
-                yield from stored_by(write)
-        case cmd.Expiring() | cmd.Fenced():
-            yield from stored_by(operation.operation)
+def stores_value(operation: cmd.Operation) -> bool:
+    """Whether an operation may store a value."""
+    return bool(operation.stored_values())

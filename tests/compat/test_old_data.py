@@ -1,8 +1,9 @@
-"""Directories, backups and automatic snapshots of release 0.1.0 can still be opened, and have the same content."""
+"""Directories, backups and automatic snapshots of earlier releases can still be opened, and have the same content."""
 
 from __future__ import annotations
 
 import json
+import queue
 import sqlite3
 import tarfile
 from contextlib import closing
@@ -15,16 +16,24 @@ from replidict import ReplicatedDict
 from replidict.storage import database, directory, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
-from replidict.version import LEVEL
+from replidict.version import EARLIER_LEVELS, LEVEL
 from tests.support.clusters import free_addresses, wait_until
 
-DATA = Path(__file__).parent / "data" / "0.1.0"
-EXPECTED: dict[str, Any] = json.loads((DATA / "expected.json").read_text())
+DATA = Path(__file__).parent / "data"
 
 
-def unpacked(name: str, into: Path) -> Path:
-    """Unpack something that release 0.1.0 wrote."""
-    with tarfile.open(DATA / f"{name}.tar.gz") as tar:
+@pytest.fixture(params=["0.1.0", "0.3.0"])
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def expected(release: str, name: str) -> list[list[Any]]:
+    return json.loads((DATA / release / "expected.json").read_text())[name]
+
+
+def unpacked(release: str, name: str, into: Path) -> Path:
+    """Unpack something that a release wrote."""
+    with tarfile.open(DATA / release / f"{name}.tar.gz") as tar:
         tar.extractall(into, filter="data")
     return into / name
 
@@ -48,42 +57,55 @@ def held_by_a_node(path: Path, **arguments: Any) -> list[list[Any]]:
 
 
 @pytest.mark.parametrize("name", ["closed", "killed"])
-def test_a_directory(tmp_path: Path, name: str) -> None:
+def test_a_directory(tmp_path: Path, release: str, name: str) -> None:
     """A directory opens with the same keys, values, order and revisions, whether its node was closed or killed. It can
     be inspected before and after."""
-    path = unpacked(name, tmp_path)
+    path = unpacked(release, name, tmp_path)
     found = inspect(path)
-    assert (found.damage, found.feature_level) == (None, 1)
-    assert held_by_a_node(path) == EXPECTED[name]
+    assert (found.damage, found.feature_level) == (None, EARLIER_LEVELS[release])
+    assert held_by_a_node(path) == expected(release, name)
     found = inspect(path)
     assert (found.damage, found.feature_level) == (None, LEVEL)
 
 
 @pytest.mark.parametrize("name", ["backup", "snapshot"])
-def test_a_backup(tmp_path: Path, name: str) -> None:
+def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
     """A backup and an automatic snapshot can be restored, and have the same content."""
     if name == "backup":
-        (backup,) = unpacked("backup", tmp_path).iterdir()
+        (backup,) = unpacked(release, "backup", tmp_path).iterdir()
     else:
-        (backup,) = (unpacked("closed", tmp_path) / "snapshots").iterdir()
+        (backup,) = (unpacked(release, "closed", tmp_path) / "snapshots").iterdir()
     ReplicatedDict.restore(backup, tmp_path / "restored")
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
         assert schema.has_kept(schema.format_of(db)), "tokens of locks go on above all that were granted"
-    assert held_by_a_node(tmp_path / "restored") == EXPECTED[name]
+    assert held_by_a_node(tmp_path / "restored") == expected(release, name)
 
 
-def test_the_disk_of_a_member(tmp_path: Path) -> None:
+def test_the_disk_of_a_member(tmp_path: Path, release: str) -> None:
     """A cluster can be recovered from the disk of one of three members, and has the same content."""
-    path = unpacked("member", tmp_path)
+    path = unpacked(release, "member", tmp_path)
     (address,) = free_addresses(1)
     with survivors(path, []) as found:
         found.recover(address)
-    assert held_by_a_node(path, address=address) == EXPECTED["member"]
+    assert held_by_a_node(path, address=address) == expected(release, "member")
+
+
+@pytest.mark.parametrize("name", ["closed", "killed"])
+def test_deadlines_jobs_and_streams(tmp_path: Path, name: str) -> None:
+    """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
+    with ReplicatedDict[Any, Any](unpacked("0.3.0", name, tmp_path)) as d:
+        assert 10**9 - 600 < d.ttl("expiring") <= 10**9 + 1
+        jobs = d.queue("jobs/")
+        taken = [jobs.get(timeout=30) for _ in range(3)]
+        assert [(job.value, job.attempts) for job in taken] == [("urgent", 1), ("tried", 2), ("plain", 1)]
+        with pytest.raises(queue.Empty):
+            jobs.get(timeout=0)
+        assert d.stream("events/").append(3) == 4
 
 
 def test_a_directory_shrinks(tmp_path: Path) -> None:
     """The file of an earlier release also shrinks when keys are deleted, once this release has opened it."""
-    path = unpacked("killed", tmp_path)
+    path = unpacked("0.1.0", "killed", tmp_path)
     with ReplicatedDict[Any, Any](path) as d:
         before = held(d)
         d.update({f"large {number}": "x" * 100_000 for number in range(100)})
@@ -97,7 +119,7 @@ def test_a_directory_shrinks(tmp_path: Path) -> None:
 def test_a_copy_that_was_interrupted_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a process was killed while it copied the file of an earlier release, the next one removes the copy, even if
     there is no room for another."""
-    path = unpacked("killed", tmp_path)
+    path = unpacked("0.1.0", "killed", tmp_path)
     copy = path / f"{FILE_NAME}.new"
     copy.write_bytes(bytes(100))
     monkeypatch.setattr(directory, "reserve_of", lambda folder: (0, 0))

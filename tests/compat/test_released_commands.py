@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from replidict.machine import commands as cmd
-from replidict.version import LEVEL
+from replidict.version import EARLIER_LEVELS, LEVEL
 
 RELEASED = {
     1: """
@@ -50,11 +50,24 @@ RELEASED = {
     ReleaseLock 18 name: str, request: int
     BreakLock 19 name: str, token: int
     """,
+    3: """
+    DeletePrefix 42 prefix: str
+    IncrementExpiring 43 key: bytes, by: bytes, default: bytes, ttl_ms: int
+    Append 44 prefix: str, value: bytes, keep: int | None
+    PutJob 45 prefix: str, value: bytes, priority: int, rest_ms: int
+    TakeJob 46 prefix: str, request: int, lease: int, wait: bool
+    GiveBackJob 47 request: int, rest_ms: int | None
+    FinishJob 48 key: bytes, request: int
+    AdoptEntries 49 prefix: str, jobs: bool, empty_at: int
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""
 
-KINDS = {*get_args(cmd.Command), *get_args(cmd.Operation), *get_args(cmd.Write)}
+COMMANDS = {cmd.NoOp: 1, cmd.OpenSession: 1, cmd.Batch: 1, cmd.Configuration: 1, cmd.Tick: 2, cmd.TimedBatch: 2}
+"""The level of each command, except for `RaiseLevel`, which may be proposed at any level."""
+
+LEVELS = COMMANDS | {kind: vars(kind).get("level") for kind in (*get_args(cmd.Operation), *get_args(cmd.Write))}
 
 
 def shape(kind: type[msgspec.Struct]) -> str:
@@ -67,18 +80,18 @@ def shape(kind: type[msgspec.Struct]) -> str:
 
 
 def test_every_command_has_a_level() -> None:
-    """Each command and operation has a feature level that this release knows."""
-    assert set(cmd.LEVEL_OF) == KINDS - {cmd.RaiseLevel}
-    assert set(cmd.LEVEL_OF.values()) <= set(range(1, LEVEL + 1))
+    """Each command and operation has a feature level of its own, not an inherited one, and this release knows it."""
+    assert set(COMMANDS) == set(get_args(cmd.Command)) - {cmd.RaiseLevel}
+    assert set(LEVELS.values()) <= set(range(1, LEVEL + 1))
 
 
 def test_every_earlier_level_is_written_down() -> None:
     """`RELEASED` lists every level before the current one."""
-    assert set(RELEASED) == set(range(1, LEVEL))
+    assert set(RELEASED) == set(EARLIER_LEVELS.values()) == set(range(1, LEVEL))
 
 
 @pytest.mark.parametrize("level", RELEASED)
 def test_a_released_level_has_what_it_had(level: int) -> None:
     """The commands and operations of a released level never change, nor do their fields."""
-    present = {shape(kind) for kind, needed in cmd.LEVEL_OF.items() if needed == level}
+    present = {shape(kind) for kind, needed in LEVELS.items() if needed == level}
     assert present == {line.strip() for line in RELEASED[level].strip().splitlines()}

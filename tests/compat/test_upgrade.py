@@ -1,4 +1,4 @@
-"""Upgrades a cluster from release 0.2.0 to the current one, and runs both releases side by side, in real processes.
+"""Upgrades a cluster from the previous release to the current one, and runs both side by side, in real processes.
 
 The old releases come from the project's history. The current nodes are told that `pop` needs the current feature level,
 so it stands for whatever that level adds.
@@ -19,12 +19,14 @@ from pathlib import Path
 import pytest
 
 from replidict.storage.directory import FILE_NAME
-from replidict.version import LEVEL, __version__
+from replidict.version import EARLIER_LEVELS, LEVEL, __version__
 from tests.compat import old_release
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
 
 pytestmark = pytest.mark.slow
+
+PREVIOUS = "0.3.0"
 
 STANDSTILL = 10.0
 """The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
@@ -45,10 +47,11 @@ class Nodes:
         self.made.append(node)
         return node
 
-    def cluster(self, addresses: list[str]) -> list[Process]:
-        """Start a cluster of release 0.2.0."""
-        nodes = [self.new("0.2.0", each, [other for other in addresses if other != each]) for each in addresses]
+    def cluster(self, addresses: list[str], release: str = PREVIOUS) -> list[Process]:
+        """Start a cluster of an earlier release, and wait until it has that release's feature level."""
+        nodes = [self.new(release, each, [other for other in addresses if other != each]) for each in addresses]
         start_all(nodes)
+        wait_until_raised(*nodes, level=EARLIER_LEVELS[release])
         return nodes
 
 
@@ -110,8 +113,8 @@ class Load:
             thread.join(120)
 
 
-def wait_until_raised(*nodes: Process) -> None:
-    wait_until(lambda: all(node.status()["feature_level"] == LEVEL for node in nodes), "the level is raised")
+def wait_until_raised(*nodes: Process, level: int = LEVEL) -> None:
+    wait_until(lambda: all(node.status()["feature_level"] == level for node in nodes), "the level is raised")
 
 
 def refused(node: Process) -> str:
@@ -137,7 +140,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
             old = order[number + 1 :]
             for new in order[: number + 1] if old else []:
                 text = refused(new)
-                assert any(f"{each.address} runs replidict 0.2.0" in text for each in old), text
+                assert any(f"{each.address} runs replidict {PREVIOUS}" in text for each in old), text
                 assert new.status()["feature_level"] == LEVEL - 1
         wait_until_raised(*nodes)
         for node in nodes:
@@ -165,10 +168,20 @@ def test_until_the_level_is_raised_the_old_release_may_be_put_back(make: Nodes) 
     nodes[1].do("set", "k", 2)
     for node in nodes[:2]:
         node.close()
-        node.tree = old_release.sources("0.2.0")
+        node.tree = old_release.sources(PREVIOUS)
         start_all([node])
     nodes[2].do("set", "k", 3)
     assert equal_copies(nodes) == {"k": 3}
+
+
+def test_many_keys_expire_alike_on_old_and_new_nodes(make: Nodes) -> None:
+    """Beside a node of the previous release, all keys that are due expire in one change, because that node does so."""
+    old, new = nodes = make.cluster(own_addresses(2))
+    upgrade(new, kill=False)
+    new.do("transfer_leadership", new.address)
+    new.do("set_many", {str(number): 1 for number in range(2500)}, ttl=0.2)
+    wait_until(lambda: old.status()["expired"] == new.status()["expired"] == 2500, "they have expired")
+    assert [node.do("set", "k", 1) for node in nodes] == [3, 4]
 
 
 def image(path: Path) -> dict[str, str]:
@@ -215,14 +228,14 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
     """The `replidict` command of either release can read from nodes of either release, and write to them."""
     nodes = make.cluster(own_addresses(2))
     upgrade(nodes[1], kill=False)
-    for tree in (ROOT, old_release.sources("0.2.0")):
+    for tree in (ROOT, old_release.sources(PREVIOUS)):
         for node in nodes:
             said = [
                 command(tree, node, *arguments)
                 for arguments in (["status"], ["members"], ["set", "k", "v", "--ttl", "900"], ["get", "k"])
             ]
             assert [each.returncode for each in said] == [0] * 4, said
-            assert f"level {LEVEL - 1}" in said[0].stdout and "0.2.0" in said[1].stdout
+            assert f"level {LEVEL - 1}" in said[0].stdout and PREVIOUS in said[1].stdout
             assert str(nodes[0].address) in said[1].stdout and str(nodes[1].address) in said[1].stdout
             assert nodes[1].do("ttl", "k") > 800
 
@@ -243,7 +256,7 @@ def test_members_that_are_known_by_another_spelling(make: Nodes) -> None:
     """Release 0.2.0 kept addresses as they were written. Its nodes can be upgraded one by one with another spelling of
     the same addresses, and removed under any spelling."""
     ports = [address.rpartition(":")[2] for address in free_addresses(3)]
-    nodes = make.cluster([f"[0:0::1]:{port}" for port in ports])
+    nodes = make.cluster([f"[0:0::1]:{port}" for port in ports], "0.2.0")
     for number, node in enumerate(nodes):
         node.known_as(f"[::1]:{ports[number]}", [f"[::1]:{port}" for port in ports])
         upgrade(node, kill=False)
@@ -262,9 +275,11 @@ def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:
     for node in nodes:
         upgrade(node, kill=False)
     wait_until_raised(nodes[0])
-    newcomer = make.new("0.2.0", own_addresses(1)[0])
+    newcomer = make.new(PREVIOUS, own_addresses(1)[0])
     newcomer.join(str(nodes[0].address))
-    with pytest.raises(Refused, match=f"{newcomer.address} runs replidict 0.2.0.*level {LEVEL}: upgrade replidict"):
+    with pytest.raises(
+        Refused, match=f"{newcomer.address} runs replidict {PREVIOUS}.*level {LEVEL}: upgrade replidict"
+    ):
         newcomer.start()
     newcomer.tree = ROOT
     start_all([newcomer])
@@ -277,7 +292,7 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     before all nodes are upgraded."""
     nodes = make.cluster(own_addresses(2))
     upgrade(nodes[1], kill=False)
-    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, "0.2.0")]
+    joiners = [make.new(release, own_addresses(1)[0]) for release in (None, PREVIOUS)]
     for joiner, member in zip(joiners, nodes, strict=True):
         joiner.join(str(member.address))
         start_all([joiner])
@@ -285,9 +300,9 @@ def test_old_and_new_nodes_join_a_cluster_that_is_not_raised(make: Nodes) -> Non
     nodes[0].do("set", "k", 1)
     assert equal_copies(everybody) == {"k": 1}
     upgrade(nodes[0], kill=False)
-    assert f"{joiners[1].address} runs replidict 0.2.0" in refused(nodes[0])
+    assert f"{joiners[1].address} runs replidict {PREVIOUS}" in refused(nodes[0])
     new = {str(node.address): __version__ for node in everybody if node.tree == ROOT}
-    new[str(joiners[1].address)] = "0.2.0"
+    new[str(joiners[1].address)] = PREVIOUS
     wait_until(lambda: releases(nodes[0]) == new, "the leader has met everybody")
     upgrade(joiners[1], kill=True)
     wait_until_raised(*everybody)

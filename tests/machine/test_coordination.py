@@ -420,10 +420,10 @@ def test_what_needs_the_time() -> None:
         write, leased, cmd.Fenced("x", 1, write), cmd.Transact([], [write, leased]), cmd.Increment(b"", b"", b""),
         cmd.Expire(b"", None), cmd.ReleaseLock("x", 1), cmd.EndLeases([1]),
     ):  # fmt: skip
-        assert not cmd.needs_time(plain), plain
+        assert not plain.needs_time(), plain
     for timed in (
         mortal, cmd.Fenced("x", 1, mortal), cmd.Transact([], [write, mortal]),
         cmd.Fenced("x", 1, cmd.Transact([], [mortal])), cmd.IncrementExpiring(b"", b"", b"", 1), cmd.Expire(b"", 1),
         cmd.RenewLeases([1]), cmd.OpenLease(1, 1),
     ):  # fmt: skip
-        assert cmd.needs_time(timed), timed
+        assert timed.needs_time(), timed

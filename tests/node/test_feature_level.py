@@ -29,7 +29,7 @@ from tests.support.wire import MODES, Certificates
 @pytest.fixture(autouse=True)
 def pop_needs_the_present_level(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes `pop` need the latest level in this module."""
-    monkeypatch.setitem(cmd.LEVEL_OF, cmd.Take, LEVEL)
+    monkeypatch.setattr(cmd.Take, "level", LEVEL)
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
     """A write above the level is refused, with the address of the missing member. Other writes still work."""
     here = {alone.status().address, *alone.status().connected}
     (missing,) = (member.address for member in alone.members() if member.address not in here)
-    with pytest.raises(NotCommitted, match=rf"feature level 3.*has level 2.*{missing} can't be reached.*never will be"):
+    with pytest.raises(NotCommitted, match=rf"feature level 4.*has level 2.*{missing} can't be reached.*never will be"):
         alone.pop("k", None)
     assert alone.status().feature_level == 2
     alone["k"] = 1
@@ -65,17 +65,17 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
 
 def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of such writes that wait together are all refused, and the node keeps running."""
-    monkeypatch.setitem(cmd.LEVEL_OF, cmd.Put, LEVEL)
+    monkeypatch.setattr(cmd.Put, "level", LEVEL)
     queued = alone._host.node.call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
-        with pytest.raises(NotCommitted, match="feature level 3"):
+        with pytest.raises(NotCommitted, match="feature level 4"):
             future.result(30)
     assert not alone.delete("0")
 
 
 def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
-    with pytest.raises(NotCommitted, match="this write needs feature level 3"):
+    with pytest.raises(NotCommitted, match="this write needs feature level 4"):
         alone.pop("k", None, timeout=0.05)
 
 

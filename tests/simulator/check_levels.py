@@ -22,9 +22,9 @@ def needed(command: bytes) -> int:
         case cmd.RaiseLevel(level=level):
             return level
         case cmd.Batch(operations=operations):
-            return max((cmd.LEVEL_OF[type(operation)] for operation in operations), default=1)
+            return max((operation.level for operation in operations), default=1)
         case other:
-            return cmd.LEVEL_OF[type(other)]
+            return 2 if isinstance(other, cmd.Tick) else 1
 
 
 class LevelChecks:

@@ -48,7 +48,7 @@ class Upgrades:
     @contextmanager
     def in_force(self) -> Iterator[None]:
         """Apply rule 4."""
-        with mock.patch.dict(cmd.LEVEL_OF, {ADDED: LEVEL} if self.mixed else {}):
+        with mock.patch.object(ADDED, "level", LEVEL if self.mixed else ADDED.level):
             yield
 
     def start(self) -> None:

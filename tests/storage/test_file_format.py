@@ -123,7 +123,7 @@ def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
 def test_an_unknown_level_stops_the_node() -> None:
     """If a release doesn't know the new level, the error says what to do, and nothing of the entry is applied."""
     machine = StateMachine(DEFAULT_CODEC)
-    with pytest.raises(StorageError, match=r"level 4.*this release of replidict knows 3.*Upgrade replidict"):
+    with pytest.raises(StorageError, match=r"level 5.*this release of replidict knows 4.*Upgrade replidict"):
         machine.apply(1, cmd.encode(cmd.RaiseLevel(LEVEL + 1)))
     assert (machine.applied_index, machine.level) == (0, 1)
 
@@ -282,5 +282,5 @@ def test_a_snapshot_of_a_later_format_is_refused_in_words(tmp_path: Path) -> Non
         source.put("k", 1)
         source.snapshot(tmp_path / "snapshot")
     execute(tmp_path / "snapshot", f"PRAGMA user_version = {schema.LATEST + 1}")
-    with pytest.raises(StorageError, match=r"another release wrote it \(format 6\)"):
+    with pytest.raises(StorageError, match=r"another release wrote it \(format 8\)"):
         snapshot.check(tmp_path / "snapshot")

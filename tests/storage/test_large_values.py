@@ -83,8 +83,8 @@ def test_every_value_of_a_command_is_known() -> None:
         cmd.Fenced("n", 1, cmd.Increment(b"k", b"1", b"1")),
     ]
     without += [cmd.Transact([], [cmd.Delete(b"k")]), cmd.Fenced("n", 1, cmd.Transact([], [cmd.Delete(b"k")]))]
-    assert all(map(large_values.stores_value, (*writes, *others, *sums)))
-    assert not any(map(large_values.stores_value, without))
+    assert all(each.stored_values() for each in (*writes, *others, *sums))
+    assert not any(each.stored_values() for each in without)
 
 
 @pytest.mark.parametrize("length", [LARGE - 8, LARGE, 65_530, 65_536, 1_000_000])

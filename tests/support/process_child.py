@@ -201,7 +201,7 @@ def run_node(config: dict[str, Any]) -> None:
             case "members":
                 return [[each.address, each.voter, each.release] for each in opened.members()]
             case "have_pop_need_the_present_level":
-                cmd.LEVEL_OF[cmd.Take] = LEVEL
+                cmd.Take.level = LEVEL
                 return None
             case "cut":
                 return scissors.arm(args)

@@ -1,8 +1,8 @@
-"""Makes `tests/compat/data/0.1.0/`: files that release 0.1.0 has written. Run once, with that release, from the
-project's root:
+"""Makes `tests/compat/data/RELEASE/`: files that a release has written. Run once, with that release, from the project's
+root:
 
-    git archive af5eedd replidict | tar -x -C SOME_DIRECTORY
-    PYTHONPATH=SOME_DIRECTORY python tests/compat/data/make_0_1_0.py
+    git archive COMMIT replidict | tar -x -C SOME_DIRECTORY
+    PYTHONPATH=SOME_DIRECTORY python tests/compat/data/make.py
 
 `closed` is the directory of a node that was closed, with an automatic snapshot in it. `killed` is that of a node that
 was killed; its log has entries that its tables lack. `member` is that of a member of a cluster of three. `backup` is a
@@ -27,7 +27,7 @@ from typing import Any
 
 import replidict
 
-HERE = Path(__file__).parent / "0.1.0"
+HERE = Path(__file__).parent / replidict.__version__
 ADDRESSES = [f"127.83.17.5:{port}" for port in (20000, 20001, 20002)]
 
 
@@ -51,6 +51,17 @@ def fill(d: Any) -> None:
     assert not d.add("none", 1)
     for number in range(300):
         d[f"many{number % 20}"] = number
+    if hasattr(d, "queue"):
+        d["stored apart"] = "x" * 17_000
+        d.set("expiring", 1, ttl=10**9)
+        jobs, events = d.queue("jobs/"), d.stream("events/", keep=2)
+        jobs.put("tried")
+        jobs.get().give_back()
+        jobs.put("plain")
+        jobs.put("urgent", priority=-1)
+        jobs.put("delayed", delay=10**6)
+        for number in range(3):
+            events.append(number)
 
 
 def held(d: Any) -> list[list[Any]]:
@@ -74,7 +85,7 @@ def main() -> None:
             fill(d)
             expected["closed"] = expected["snapshot"] = expected["backup"] = held(d)
             (root / "backup").mkdir()
-            d.backup(root / "backup" / "0.1.0.db")
+            d.backup(root / "backup" / f"{replidict.__version__}.db")
             opened: Any = d
             opened._host._automatic._take()
         pack("closed", root / "closed")
