@@ -122,8 +122,8 @@ class Client:
                     self._receive(deadline)
                     self._flush(deadline)
             except WireError as error:
-                said = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-                raise (SecurityError if error.code in _CREDENTIALS else ReplidictError)(said) from error
+                text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
+                raise (SecurityError if error.code in _CREDENTIALS else ReplidictError)(text) from error
             except OSError as error:
                 late = isinstance(error, TimeoutError)
                 why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
@@ -140,9 +140,9 @@ class Client:
         """Send a request, and return the answer, which must be of the type `answer`. Raises the error that the node
         reports."""
         request = self._send(make, timeout)
-        said = self._next(request, clock() + request.timeout + GRACE)
-        assert isinstance(said, answer)
-        return said
+        reply = self._next(request, clock() + request.timeout + GRACE)
+        assert isinstance(reply, answer)
+        return reply
 
     def stream(self, make: Callable[[int, float], msg.Request], answer: type[Result]) -> Iterator[Result]:
         """Send a request that has several answers, all of the type `answer`, and yield them. Closing the generator
@@ -152,9 +152,9 @@ class Client:
         """
         request = self._send(make, None)
         try:
-            while not isinstance(said := self._next(request, float("inf")), msg.DoneAnswer):
-                assert isinstance(said, answer)
-                yield said
+            while not isinstance(reply := self._next(request, float("inf")), msg.DoneAnswer):
+                assert isinstance(reply, answer)
+                yield reply
         except GeneratorExit:
             self.close()
 
@@ -228,13 +228,13 @@ class Client:
             except (OSError, WireError) as error:
                 if not self._answers:
                     self._give_up(request, f"lost: {reason(error)}", OutcomeUnknown)
-        said = self._answers.popleft()
-        if isinstance(said, msg.FailedAnswer):
-            if not said.id:  # the node is disconnecting this client, and has not accepted the request
-                self._give_up(request, said.text, NotCommitted)
-            raise _KINDS.get(said.error, ReplidictError)(said.text, *said.numbers)
-        assert said.id == request.id
-        return said
+        reply = self._answers.popleft()
+        if isinstance(reply, msg.FailedAnswer):
+            if not reply.id:  # the node is disconnecting this client, and has not accepted the request
+                self._give_up(request, reply.text, NotCommitted)
+            raise _KINDS.get(reply.error, ReplidictError)(reply.text, *reply.numbers)
+        assert reply.id == request.id
+        return reply
 
     def _give_up(
         self,
@@ -389,7 +389,7 @@ def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float,
 
 logger = Logger(__name__)
 
-CALL_SECONDS = 3.0  # how long one attempt to connect may take
+CALL_SECONDS = 3.0  # how long the first attempt to connect may take; each further one may take as long as all before it
 RETRY_PAUSE = 0.2  # how long to wait between attempts, in seconds
 
 
@@ -419,8 +419,10 @@ class Joiner:
         while True:
             left = max(deadline - clock(), 0.0)
             try:
-                with Client(member, security=self.security, timeout=min(left, CALL_SECONDS)) as client:
-                    said = client.request(
+                with Client(
+                    member, security=self.security, timeout=min(left, max(CALL_SECONDS, seconds - left))
+                ) as client:
+                    reply = client.request(
                         lambda number, timeout: msg.JoinRequest(number, timeout, address, node_id, self.voter, *THIS),
                         msg.JoinedAnswer,
                         timeout=max(deadline - clock(), 0.0),
@@ -432,11 +434,11 @@ class Joiner:
                 kind = SecurityError if isinstance(error, SecurityError) else ReplidictError
                 raise kind(f"{address} can't join the cluster of {member}: {error}") from error
             else:
-                logger.info("%s: admitted by %s to a cluster of %s", address, member, ", ".join(said.voters))
+                logger.info("%s: admitted by %s to a cluster of %s", address, member, ", ".join(reply.voters))
                 return InitialState(
-                    said.cluster_id,
+                    reply.cluster_id,
                     node_id,
-                    schema.Members(said.index, said.voters, said.learners, said.node_ids, said.readers),
+                    schema.Members(reply.index, reply.voters, reply.learners, reply.node_ids, reply.readers),
                 )
             if clock() + RETRY_PAUSE >= deadline:
                 raise (OutcomeUnknown if unknown else NotCommitted)(
@@ -445,8 +447,9 @@ class Joiner:
                 ) from why
             time.sleep(RETRY_PAUSE)
 
-    def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> None:
-        """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters.
+    def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> bool:
+        """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters. Returns
+        whether that could be checked.
 
         `cluster_ids` contains the id of the node's cluster. For the founder of a recovered cluster, it also contains
         the old clusters' ids, because the founder must be able to start and tell the old members to stop.
@@ -456,19 +459,24 @@ class Joiner:
         """
         known = sorted(members)
         if any(is_same(self.member, each) for each in known):
-            return
+            return True
         try:
-            with Client(self.member, security=self.security, timeout=self.seconds) as client:
-                found = client.cluster_id
+            found = self.cluster_id(self.seconds)
         except ReplidictError as error:
             logger.info("%s: join= has no effect: %s holds a member already. %s", self.address, path, error)
-            return
+            return False
         if found not in cluster_ids:
             raise ValueError(
                 f"{path} holds a node of a different cluster than {self.member}, with the members "
                 f"{', '.join(known)}. To join {self.member}, give this node an empty directory: what is in this one is "
                 "not carried over. To stay in its present cluster, leave out join="
             )
+        return True
+
+    def cluster_id(self, timeout: float) -> str:
+        """Return the id of `member`'s cluster. Raises the same errors as `Client`."""
+        with Client(self.member, security=self.security, timeout=timeout) as client:
+            return client.cluster_id
 
 
 def joiner(address: str, member: str | None, voter: bool, security: Security | None, seconds: float) -> Joiner | None:

@@ -133,6 +133,10 @@ class Status:
     certificate_ends: float | None = None
     """When the node's certificate expires, in seconds since the epoch, or None without TLS."""
 
+    unreachable_leader: str | None = None
+    """The address of the leader that other members follow, if this node has no connection to it. Until that link is
+    back, this node can't write, although the cluster can."""
+
 
 @dataclass(frozen=True)
 class LockInfo:
@@ -195,3 +199,7 @@ class Member:
 
     digest_index: int | None = None
     """The index of the log entry to which `digest` refers. Members with the same index must have the same digest."""
+
+    disconnected: tuple[str, ...] = ()
+    """The addresses of the members to which this member has no connection. A link is listed at both of its ends. It is
+    not listed if neither end can report it to this node, directly or through the leader."""

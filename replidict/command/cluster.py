@@ -90,7 +90,7 @@ def _room(count: int) -> str:
 @as_json_option
 @asking
 def members(client: Client, as_json: bool) -> None:
-    """List the members and their progress."""
+    """List the members, their progress, and the links between them that are down."""
     found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
     if as_json:
         print_json({"members": [dataclasses.asdict(member) for member in found]})
@@ -107,6 +107,10 @@ def members(client: Client, as_json: bool) -> None:
         for member in found
     ]
     print_table(["member", "vote", "leads", "on disk up to", "last heard", "release"], rows)
+    for member in found:
+        for other in member.disconnected:
+            if member.address < other:
+                click.echo(f"no connection between {member.address} and {other}")
 
 
 @click.command()

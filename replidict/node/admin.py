@@ -163,9 +163,10 @@ class ClusterAdmin:
         """Return all members, sorted by address, with what the leader reports about them."""
         engine = self._node.engine
         within = REPORT_WITHIN * engine.state.options.election_timeout
-        said: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
-        progress, digests = ({}, {}) if said is None else (said.progress or {}, said.digests)
+        reply: MembersReply | None = self._ask(engine.reconfiguration.ask_progress, clock() + within)
+        progress, digests = ({}, {}) if reply is None else (reply.progress or {}, reply.digests)
         known, leader = engine.state.members, engine.state.leader
+        down_here, down_for_leader = engine.links.down(), {} if reply is None else reply.links_down
         releases = {peer.address: peer.release for peer in engine.peers.values()}
         releases[engine.address] = self._node.feature_level.release
 
@@ -181,6 +182,7 @@ class ClusterAdmin:
                 None if release is None else release.version,
                 None if digest is None else digest.digest.hex(),
                 None if digest is None else digest.index,
+                tuple(sorted({*down_here.get(address, ()), *down_for_leader.get(address, ())})),
             )
 
         return tuple(member(address) for address in sorted(known.all))
@@ -194,19 +196,19 @@ class ClusterAdmin:
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
         answers: list[Answered] = []
-        heard = Latch()
+        answered = Latch()
 
-        def hear(answer: Answered) -> None:
+        def on_reply(answer: Answered) -> None:
             answers.append(answer)
-            heard.set()
+            answered.set()
 
-        begun = self._node.call(lambda: ask(hear))
+        begun = self._node.call(lambda: ask(on_reply))
         try:
             begun.result(timeout=max(deadline - clock(), 0.0))
         except TimeoutError:
             if begun.withdraw():
                 raise NotCommitted(f"{self._node.engine.address} is too busy to ask in time") from None
-        while not heard.wait(min(0.25, max(deadline - clock(), 0.0))):
+        while not answered.wait(min(0.25, max(deadline - clock(), 0.0))):
             if clock() >= deadline or self._node.failure is not None:
                 break
         if answers:

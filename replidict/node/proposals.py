@@ -55,6 +55,10 @@ WINDOW = 4
 RETRY_AFTER = 10
 """A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
 
+SLOWEST_LINE = 10_000
+"""A large batch also gets the time that it takes to send at this many bytes per second. It may still be on its way, and
+a second copy would only clog the line."""
+
 ROOM_WAIT_HEARTBEATS = 4
 """How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
 for that long."""
@@ -244,7 +248,8 @@ class Proposals:
         now = self._engine.clock()
         again = now - RETRY_AFTER * self._options.election_timeout
         for batch in self._in_flight.values():
-            if (batch.sent_by != route or batch.sent_at < again) and not self._send(batch, route, now):
+            overdue = batch.sent_at + len(batch.command) / SLOWEST_LINE < again
+            if (batch.sent_by != route or overdue) and not self._send(batch, route, now):
                 return
         while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
             if self._in_flight and len(self._queue) < sum([len(batch.writes) for batch in self._in_flight.values()]):

@@ -291,6 +291,37 @@ class MembersReply(_Message, frozen=True, tag=19):
     its last answer. None if the sender is not the leader."""
     digests: Annotated[dict[Name, DigestAt], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """The most recent digest from each member."""
+    links_down: Annotated[dict[Name, Names], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
+    """For each member, the members to which it has no connection. Not sent by releases before 0.4.0."""
+
+
+class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One run of a node. A copy of the node's directory has the same `node_id`, but another `process_id`."""
+
+    node_id: Name
+    process_id: Name = ""
+    """Sorts by the time at which the node was opened. Empty for releases before 0.4.0."""
+
+
+class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A connection to a process of a member."""
+
+    process: Process
+    outlived: Names
+    """The ids of other processes of that member. This process has answered since they were started."""
+
+
+Processes = Annotated[list[Process], msgspec.Meta(max_length=MEMBERS_MAX)]
+
+
+class LinksAre(_Message, frozen=True, tag=20):
+    """The sender's connections (see `raft.links`). Never sent to releases before 0.4.0."""
+
+    leader: Name | None
+    links: Annotated[dict[Name, Link], msgspec.Meta(max_length=MEMBERS_MAX)]
+    """The members to which the sender is connected, by address."""
+    refused: Annotated[dict[Name, Processes], msgspec.Meta(max_length=MEMBERS_MAX)]
+    """The processes that the sender has refused because their member was already connected, by address."""
 
 
 Message = (
@@ -313,6 +344,7 @@ Message = (
     | ChangeReply
     | MembersRequest
     | MembersReply
+    | LinksAre
 )
 
 LeaderReply = ReadIndexReply | ChangeReply | MembersReply

@@ -307,7 +307,7 @@ class LeaderDeath:
 # 3. Until then, a node that has had no leader since it started neither stands for election nor votes. Otherwise, if a
 #    majority of the old cluster restarted together, it would elect a leader. A node that has had a leader does vote,
 #    because its cluster may simply be between leaders.
-# 4. A notice of the recovery is valid for `WORD_COUNTS` seconds, so the founder of the new cluster repeats it.
+# 4. A notice of the recovery is valid for `NOTICE_VALID` seconds, so the founder of the new cluster repeats it.
 # 5. A node trusts the founder if the founder's old address and node id match a member that the node knows, or if the
 #    founder knew a newer configuration of the old cluster than the node's own.
 
@@ -316,7 +316,7 @@ LEADERLESS_TIMEOUTS = 10
 """How many election timeouts a node waits for a leader before it stops (rule 2). In a running cluster, the leader
 contacts a restarted node long before that."""
 
-WORD_COUNTS = 5.0  # how long a notice is valid, in seconds
+NOTICE_VALID = 5.0  # how long a notice is valid, in seconds
 
 
 class Superseded:
@@ -326,7 +326,7 @@ class Superseded:
         self._state, self._elections = state, elections
         self._notified_at = self._since = float("-inf")
 
-    def hear(self, said: SupersedeRequest) -> None:
+    def hear(self, notice: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.
 
         Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises
@@ -334,39 +334,39 @@ class Superseded:
         """
         state = self._state
         now, led_at, timeout = state.clock(), self._elections.led_at, state.options.election_timeout
-        self._see_to_the_founder(said)
-        if now - self._notified_at >= WORD_COUNTS or (led_at is not None and led_at >= self._since):
+        self._check_founder(notice)
+        if now - self._notified_at >= NOTICE_VALID or (led_at is not None and led_at >= self._since):
             self._since = now
         self._notified_at = now
-        self._elections.abstain(until=now + WORD_COUNTS)  # rule 3
+        self._elections.abstain(until=now + NOTICE_VALID)  # rule 3
         if led_at is not None and now - led_at < timeout:
             text = (
-                f"the node at {said.founder} was recovered on {said.at} from the cluster {said.cluster_id}, and "
-                f"founded {said.successor}; but the old cluster lives: {state.address} has a leader there. There are "
+                f"the node at {notice.founder} was recovered on {notice.at} from the cluster {notice.cluster_id}, and "
+                f"founded {notice.successor}; but the old cluster lives: {state.address} has a leader there. There are "
                 f"two clusters now, and neither gets what is written to the other. To go on with the old one, stop "
-                f"{said.founder}, remove {said.address} from it, and let that join it with an empty directory; what "
-                "was written to the new one is in the old directory alone. To go on with the new one, stop all nodes "
-                "of the old one"
+                f"{notice.founder}, remove {notice.address} from it, and let that join it with an empty directory; "
+                "what was written to the new one is in the old directory alone. To go on with the new one, stop all "
+                "nodes of the old one"
             )
             state.warn("recoveries", text, logging.ERROR)
             raise ReplidictError(text)
         if now - self._since >= LEADERLESS_TIMEOUTS * timeout:
-            note = supersede(state.directory, said.cluster_id, said.successor, said.founder, said.at)
+            note = supersede(state.directory, notice.cluster_id, notice.successor, notice.founder, notice.at)
             raise RemovedError(
                 f"{state.address} was left behind: it has stopped, and must not be opened any more. {note}"
             )
         if led_at is None:
             self._elections.step_down(state.term)  # ignore votes that are still in flight
 
-    def _see_to_the_founder(self, said: SupersedeRequest) -> None:
+    def _check_founder(self, notice: SupersedeRequest) -> None:
         """Raise `ReplidictError` if this node does not trust the founder (rule 5)."""
         state = self._state
-        address = state.members.named(said.address)
+        address = state.members.named(notice.address)
         known = state.members.node_ids.get(address) or state.store.pins.get(address)
-        is_member = address in state.members.all and known in (None, said.node_id)
-        of_this = said.cluster_id == state.store.identity.cluster_id
-        if not of_this or not (is_member or said.index > state.members.index):
+        is_member = address in state.members.all and known in (None, notice.node_id)
+        of_this = notice.cluster_id == state.store.identity.cluster_id
+        if not of_this or not (is_member or notice.index > state.members.index):
             raise ReplidictError(
-                f"{said.founder} says that it was the node {said.node_id} at {said.address} of the cluster "
-                f"{said.cluster_id}, when that lost its quorum: {state.address} knows no such member, and goes on"
+                f"{notice.founder} says that it was the node {notice.node_id} at {notice.address} of the cluster "
+                f"{notice.cluster_id}, when that lost its quorum: {state.address} knows no such member, and goes on"
             )

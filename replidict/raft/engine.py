@@ -33,8 +33,10 @@ from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
 from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, LeaderDeath, Superseded
 from replidict.raft.install_snapshot import InstallSnapshot
+from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
@@ -100,8 +102,10 @@ class Engine(SyncObj):
             state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
+        self.links = Links(state, outbox)
+        self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
-            state, outbox, log, self.replication, self.transfer, self.digest_comparison
+            state, outbox, log, self.replication, self.transfer, self.digest_comparison, self.links
         )
         self.forwarding = Forwarding(state, outbox, self.elections, self.propose)
         self.superseded = Superseded(state, self.elections)
@@ -125,6 +129,7 @@ class Engine(SyncObj):
             msg.MembersRequest: self.reconfiguration.on_members_request,
             msg.MembersReply: outbox.on_reply,
             msg.MembersAre: self._on_members_are,
+            msg.LinksAre: self.links.on_links_are,
         }
         log.follow_configuration()
 
@@ -149,6 +154,8 @@ class Engine(SyncObj):
         self.elections.tick()
         self.snapshots.tick()
         self.outbox.take_lost()
+        self.duplicates.tick()
+        self.links.tick()
         self.transfer.tick()
         self.reconfiguration.tick()
         self.on_step()
@@ -246,7 +253,7 @@ class Engine(SyncObj):
 
     # -- messages ---------------------------------------------------------------------------------------------------
 
-    def hear(self, address: str, message: msg.Message) -> None:
+    def on_message(self, address: str, message: msg.Message) -> None:
         """Handle a message from the peer at this address."""
         peer, state = self.peers.get(address), self.state
         if peer is None:
@@ -271,22 +278,53 @@ class Engine(SyncObj):
             self.needs_full_step = True
         self._handlers[type(message)](peer, message)
 
+    def on_partial_message(self, address: str) -> None:
+        """Called when some bytes of a message have arrived from a peer, and the rest is still on its way. This counts
+        as hearing from the peer, because its heartbeats or answers are queued behind the message."""
+        peer, state = self.peers.get(address), self.state
+        if peer is None:
+            return
+        if state.role is LEADER:
+            peer.heard_at = self.clock()
+        elif address == state.leader:
+            self.follower.on_partial_message(peer)
+            self.needs_replication = self.needs_replication or bool(self.outbox.held)
+
+    # -- connections ------------------------------------------------------------------------------------------------
+
+    def process_refusal(self, address: str, process: msg.Process) -> tuple[str, str] | None:
+        """Return why this process of a member is refused, as (code, text), or None if it is accepted."""
+        peer = self.peers.get(address)
+        refusal = None if peer is None else self.duplicates.refusal(peer, process)
+        self.needs_full_step = self.needs_full_step or self.links.changed
+        return refusal
+
+    def on_duplicate(self, witness: str) -> None:
+        """Raise `StorageError`, because a member reports that another process is running as this node."""
+        self.duplicates.stop(witness)
+
+    def identify(self, address: str, process: msg.Process) -> None:
+        """Record which process is at the other end of the connection that is reported next."""
+        if (peer := self.peers.get(address)) is not None:
+            peer.process = process
+
     @override
     def _SyncObj__onNodeConnected(self, node: Node) -> None:
         peer = self.peers.get(node.id)
         if peer is not None:
-            self.needs_full_step = peer.connected = True
-            peer.connections += 1
-            peer.election_timeout = 0.0  # the peer will resend it; a restart may have changed its `Options`
-            peer.reconnected()
+            self.needs_full_step = self.links.changed = True
+            peer.on_connected()
+            if self.state.is_leader:
+                # Let the peer know its leader at once: the first entries or snapshot pieces may take long to arrive.
+                self.outbox.send(peer, msg.ConfirmLeader(self.state.term, round=0))
             self.snapshots.reconnected(peer)
             self.outbox.send(peer, self.members_are())
 
     @override
     def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
-        peer = self.peers.get(node.id)
-        if peer is not None:
-            peer.connected, self.needs_full_step = False, True
+        self.needs_full_step = self.links.changed = True
+        if (peer := self.peers.get(node.id)) is not None:
+            peer.on_disconnected()
 
     def peer_closed(self, address: str, may_hold_lease: bool) -> None:
         """Called when a peer has closed its connection. `may_hold_lease` says whether the peer may serve reads under a
@@ -305,9 +343,9 @@ class Engine(SyncObj):
 
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
-        state, said = self.state, self.state.committed_members.stored()
+        state, members = self.state, self.state.committed_members.stored()
         return msg.MembersAre(
-            state.term, said.index, said.voters, said.learners, said.node_ids, said.readers,
+            state.term, members.index, members.voters, members.learners, members.node_ids, members.readers,
             state.options.election_timeout,
         )  # fmt: skip
 
@@ -338,9 +376,9 @@ class Engine(SyncObj):
     def _settle_membership(self, committed: MemberSet) -> None:
         """Announce a newly committed configuration to all peers, including those that it removes. Raises `RemovedError`
         if it removes this node."""
-        said = self.members_are()
+        message = self.members_are()
         for peer in self.peers.values():
-            self.outbox.send(peer, said)
+            self.outbox.send(peer, message)
         self.replicated_log.follow_configuration()
         if self.address not in committed.all:
             self.outbox.commit_and_send()
@@ -389,7 +427,7 @@ _PLAIN = {msg.CommitTo, msg.Propose, msg.LeaderConfirmed, msg.ReadIndexRequest}
 
 
 def _is_plain(message: msg.Message, peer: Peer, state: RaftState) -> bool:
-    """Whether a short step is enough after this message. For an `AppendReply`, `hear` decides that itself."""
+    """Whether a short step is enough after this message. For an `AppendReply`, `on_message` decides that itself."""
     if message.term != state.term:
         return False
     match message:

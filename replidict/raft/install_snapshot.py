@@ -190,7 +190,7 @@ class InstallSnapshot:
             peer.snapshot_offset = peer.snapshot_acked
             self._send_pieces(peer)
 
-    def heard(self, peer: Peer) -> None:
+    def on_append_reply(self, peer: Peer) -> None:
         """Called when the peer has acknowledged an `AppendEntries`. If no pieces are in flight, send the next ones:
         sending may have stopped because the peer's send queue was full."""
         if peer.snapshot_offset == peer.snapshot_acked:

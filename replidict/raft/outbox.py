@@ -64,9 +64,9 @@ class Outbox:
         """The messages passed to `send_after_commit`, which wait for the next commit to disk."""
         # (peer, connection number, message) of each answer that did not fit into a send queue.
         self._unsent: list[tuple[Peer, int, Message]] = []
-        # Pending requests to the leader, as request id -> (peer, connection number, callback). `_asked` is the most
-        # recent id.
-        self._waiting: dict[int, tuple[Peer, int, Callable[[Any], None]]] = {}
+        # Pending requests, as request id -> (peer, connection number, callback, whether the peer must be the leader).
+        # `_asked` is the most recent id.
+        self._waiting: dict[int, tuple[Peer, int, Callable[[Any], None], bool]] = {}
         self._asked = 0
 
     def send(self, peer: Peer, message: Message) -> bool:
@@ -122,33 +122,40 @@ class Outbox:
             else:
                 self.send(peer, message)  # no retry: if it is lost, a later message replaces it
 
-    # -- requests to the leader -------------------------------------------------------------------------------------
+    # -- requests ---------------------------------------------------------------------------------------------------
 
-    def ask_leader(self, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object) -> bool:
-        """Send the leader a request of type `kind`. `fields` are the fields that follow the request id. `answer` is
+    def ask(
+        self, peer: Peer, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object,
+        as_leader: bool = False,
+    ) -> bool:  # fmt: skip
+        """Send a peer a request of type `kind`. `fields` are the fields that follow the request id. `answer` is
         called later with the reply, or with None if the request is lost. Returns False if the request can't be sent."""
-        leader = self._state.leading_peer
         self._asked += 1
-        if leader is None or not self.send(leader, kind(self._state.term, self._asked, *fields)):
+        if not self.send(peer, kind(self._state.term, self._asked, *fields)):
             return False
-        self._waiting[self._asked] = (leader, leader.connections, answer)
+        self._waiting[self._asked] = (peer, peer.connections, answer, as_leader)
         return True
 
+    def ask_leader(self, kind: Callable[..., Message], answer: Callable[[Any], None], *fields: object) -> bool:
+        """Like `ask`, but for the leader. The request also counts as lost if the leader changes."""
+        leader = self._state.leading_peer
+        return leader is not None and self.ask(leader, kind, answer, *fields, as_leader=True)
+
     def on_reply(self, peer: Peer, message: LeaderReply) -> None:
-        """Pass the leader's reply to the waiting caller."""
+        """Pass a reply to the waiting caller."""
         asked = self._waiting.get(message.request_id)
         if asked is not None and asked[0] is peer:
             del self._waiting[message.request_id]
             asked[2](message)
 
     def take_lost(self) -> None:
-        """Notify the callers of lost requests. A request is lost if its recipient is no longer the leader or the
-        connection broke."""
+        """Notify the callers of lost requests. A request is lost if the connection broke, or if it was for the leader
+        and its recipient no longer leads."""
         if not self._waiting:
             return
         leader = self._state.leading_peer
-        for number, (peer, connection, answer) in list(self._waiting.items()):
-            if peer is not leader or connection != peer.connections or not peer.connected:
+        for number, (peer, connection, answer, as_leader) in list(self._waiting.items()):
+            if (as_leader and peer is not leader) or connection != peer.connections or not peer.connected:
                 del self._waiting[number]
                 answer(None)
 
@@ -206,12 +213,12 @@ class ReplicatedLog:
     def follow_configuration(self) -> None:
         """Update the peers and their connections to match the configurations."""
         state = self._state
-        wanted = state.configurations.heard - {state.address}
+        wanted = state.configurations.addresses - {state.address}
         for address, peer in sorted(state.peers.items()):
             another = peer.node_id is not None and state.configurations.identity(address) not in (None, peer.node_id)
             if another or address not in wanted:
                 del state.peers[address]
-                peer.connected = False
+                peer.on_disconnected()
                 self._network.dropNode(peer.node)
         for address in sorted(wanted - state.peers.keys()):
             peer = state.peers[address] = Peer(address)

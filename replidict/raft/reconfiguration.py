@@ -24,6 +24,7 @@ from replidict.protocol.peer_messages import (
     Verdict,
 )
 from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.replication import Replication
@@ -123,8 +124,9 @@ class Reconfiguration:
         replication: Replication,
         transfer: LeadershipTransfer,
         digest_comparison: DigestComparison,
+        links: Links,
     ) -> None:
-        self._state, self._outbox, self._log = state, outbox, log
+        self._state, self._outbox, self._log, self._links = state, outbox, log, links
         self._replication, self._transfer, self._digest_comparison = replication, transfer, digest_comparison
         # (log index, term, callback) of each request whose configuration is not committed yet.
         self._waiting: list[tuple[int, int, Answer]] = []
@@ -181,7 +183,7 @@ class Reconfiguration:
         progress[state.address] = (state.log.durable_index, 0.0)
         if digest is not None:
             digests[state.address] = digest
-        return MembersReply(state.term, request_id, progress, digests)
+        return MembersReply(state.term, request_id, progress, digests, self._links.down())
 
     def _make(self, change: Change, answer: Answer) -> None:
         state = self._state

@@ -215,7 +215,7 @@ class Replication:
             if message.attentive:
                 peer.wants_commit = max(peer.wants_commit, message.match_index)
             if peer.snapshot_sending is not None:
-                self._snapshots.heard(peer)
+                self._snapshots.on_append_reply(peer)
         else:
             if message.match_index < peer.match_index:
                 logger.warning(
@@ -253,6 +253,9 @@ class Replication:
 # 2. A follower acknowledges an entry only if the message being answered proves that the entry matches the leader's log.
 #    It treats an entry as committed only if this or an earlier message from the current leader has proved that the
 #    entry matches.
+# 3. On a slow line, one large message can hold up the heartbeats for longer than the election timeout. So its arriving
+#    bytes count as hearing from the leader, and the follower sends empty acknowledgements meanwhile, so that the leader
+#    hears from the follower, too.
 
 
 class Follower:
@@ -274,6 +277,7 @@ class Follower:
             digest_comparison,
         )
         self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
+        self._reassured_at = float("-inf")  # when the last empty acknowledgement was sent (rule 3)
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""
@@ -300,6 +304,16 @@ class Follower:
             attentive = bool(message.entries) and state.attentive()
             reply = AppendReply(state.term, True, match_index, message.round, state.clock(), digest, attentive, full)
         self._outbox.send_after_commit(peer, reply)
+
+    def on_partial_message(self, peer: Peer) -> None:
+        """Handle the arrival of some bytes of a message from the leader (rule 3)."""
+        state = self._state
+        self._elections.on_leader_message()
+        now = state.clock()
+        if now - self._reassured_at >= state.options.heartbeat and not self._outbox.held:
+            self._reassured_at = now
+            reply = AppendReply(state.term, True, 0, stamp=now, disk_full=not state.store.has_room())
+            self._outbox.send_after_commit(peer, reply)
 
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:
         """Handle a new commit index from the leader (rule 2)."""

@@ -18,7 +18,7 @@ from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
-from replidict.protocol.peer_messages import DigestAt, Entry, MembersAre
+from replidict.protocol.peer_messages import DigestAt, Entry, LinksAre, MembersAre, Process
 from replidict.security import named_among
 from replidict.storage import schema
 from replidict.storage.store import Store
@@ -46,9 +46,32 @@ class Peer:
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
-        self.heard_at = float("-inf")  # when the peer last answered, on this node's clock
+        self.heard_at = float("-inf")  # when the leader last heard from the peer, on this node's clock
         self.stamp = 0.0  # when the peer sent its last answer, on the peer's own clock
+        self.process = Process("")  # the process that is connected, or was connected last
+        # The reports on links that were last exchanged over the current connection (see `raft.links`).
+        self.report: LinksAre | None = None
+        self.report_sent: LinksAre | None = None
+        # Written by `Duplicates`: the processes that were refused since the last connection was made, the ids of the
+        # rivals that `process` has outlived, and whether its answer is pending. Reports share these lists, so they are
+        # replaced, never changed.
+        self.refused: list[Process] = []
+        self.outlived: list[str] = []
+        self.challenged = False
         self.reset(1, 0.0)
+
+    def on_connected(self) -> None:
+        """Record a new connection."""
+        self.connected = True
+        self.connections += 1
+        self.election_timeout = 0.0  # the peer will resend it; a restart may have changed its `Options`
+        self.refused, self.outlived = [], []
+        self.reconnected()
+
+    def on_disconnected(self) -> None:
+        """Record that the connection was lost."""
+        self.connected = False
+        self.report = self.report_sent = None
 
     def reset(self, next_index: int, now: float) -> None:
         """Forget the peer's progress. Called for a new peer, and for every peer when this node becomes leader. The peer
@@ -116,10 +139,10 @@ class MemberSet:
     node_ids: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, index: int, said: Configuration | MembersAre | schema.Members) -> Self:
+    def of(cls, index: int, source: Configuration | MembersAre | schema.Members) -> Self:
         """Create a `MemberSet` from a log entry, a message or a record on disk."""
-        voters, learners, readers = frozenset(said.voters), frozenset(said.learners), frozenset(said.readers)
-        return cls(index, voters, learners, readers, dict(said.node_ids))
+        voters, learners, readers = frozenset(source.voters), frozenset(source.learners), frozenset(source.readers)
+        return cls(index, voters, learners, readers, dict(source.node_ids))
 
     @cached_property
     def promotable(self) -> frozenset[str]:
@@ -145,8 +168,8 @@ class MemberSet:
 
     def stored(self) -> schema.Members:
         """Return this configuration as a record for the disk."""
-        said = self.configuration()
-        return schema.Members(self.index, said.voters, said.learners, said.node_ids, said.readers)
+        members = self.configuration()
+        return schema.Members(self.index, members.voters, members.learners, members.node_ids, members.readers)
 
 
 class Configurations:
@@ -160,7 +183,7 @@ class Configurations:
         self.note(entries)
 
     @property
-    def heard(self) -> frozenset[str]:
+    def addresses(self) -> frozenset[str]:
         """The addresses of all members in any of these configurations. This node accepts their messages (rule 2)."""
         return frozenset().union(*(members.all for members in self._known))
 

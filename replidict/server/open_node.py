@@ -32,6 +32,7 @@ from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcess
+from replidict.server.join_check import JoinCheck
 from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
 from replidict.status import Status
@@ -41,9 +42,10 @@ from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.schema import Identity, old_clusters
 from replidict.storage.store import Store
 from replidict.threads import OWN_THREADS, Latch, OwnThread, Workers, clock, in_own_thread, start_program_thread
-from replidict.transport.handshake import NodeIdentity
+from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
+from replidict.transport.timeouts import Timeouts
 
 # -- stop callbacks ---------------------------------------------------------------------------------------------------
 #
@@ -187,6 +189,7 @@ class OpenNode:
         self.stop_callbacks = StopCallbacks()
         # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
         self._to_start = {"threads": True}
+        self._helpers: list[Automatic | JoinCheck | RegularWork | SupersedeNotifier] = []
         self._security_settings, options = settings.security, settings.options
         with ExitStack() as cleanup:
             self.directory = directory
@@ -224,9 +227,7 @@ class OpenNode:
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
             self._automatic = Automatic(self.backups, self.directory.path, options.snapshot_retain)
-            self._helpers: list[Automatic | RegularWork | SupersedeNotifier] = [
-                self._automatic, RegularWork("leases", self.node.leases.end_overdue, LEASES_EVERY)
-            ]  # fmt: skip
+            self._helpers += [self._automatic, RegularWork("leases", self.node.leases.end_overdue, LEASES_EVERY)]
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if security.tls is not None:
@@ -303,7 +304,9 @@ class OpenNode:
         if not (store.members.index or store.log.last_index):
             members = {own}  # the other founders may never have connected, and may be in another cluster
         if join is not None and not joined:
-            join.check_joined(directory.path, {store.identity.cluster_id, *old_clusters(store.recovered)}, members)
+            cluster_ids = {store.identity.cluster_id, *old_clusters(store.recovered)}
+            if not join.check_joined(directory.path, cluster_ids, members):
+                self._helpers.append(JoinCheck(join, directory.path, cluster_ids))
         return store
 
     def _check_founders(self, founders: list[str]) -> None:
@@ -514,11 +517,14 @@ def _network(identity: Identity, settings: NodeSettings, security: Security, cle
             node,
             others,
             poller=engine.poller,
-            identity=NodeIdentity(identity.cluster_id, identity.node_id, identity.address, options.lease_reads),
+            identity=NodeIdentity(
+                identity.cluster_id, identity.node_id, identity.address, options.lease_reads, new_process_id()
+            ),
             listen=settings.listen,
             security=security,
             clock=clock,
             max_frame_bytes=options.max_frame_bytes,
+            timeouts=Timeouts.of(options),
         )
         cleanup.callback(made.destroy)
         return made

@@ -121,7 +121,7 @@ class Clients:
             self._bytes -= asked.size
             self.on_over(number, asked.request)
 
-    def hear(self, number: int, request: Request, now: float) -> None:
+    def on_message(self, number: int, request: Request, now: float) -> None:
         """Accept a client's request, or disconnect the client if it exceeds a limit."""
         client = self._clients[number]
         size = sum(len(part) for part in msgspec.structs.astuple(request) if isinstance(part, bytes | str))

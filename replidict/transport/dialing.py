@@ -19,6 +19,7 @@ from replidict.logging_thread import LogThrottle
 from replidict.security import is_loopback, split_address
 from replidict.threads import CallInThread, Returned, clock
 from replidict.transport.sockets import SocketConnection, Target, connected, dial, look_up, numeric, reason
+from replidict.transport.timeouts import Timeouts
 
 # -- peer link --------------------------------------------------------------------------------------------------------
 #
@@ -83,7 +84,7 @@ class Pair:
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
         self.targets, self._pause = [], PAUSE_FIRST
         self._logged.clear()
-        self._met = True
+        self._met, self._missed_since = True, float("inf")
 
     def lost(self, now: float) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""
@@ -97,8 +98,9 @@ class Pair:
         kind has already been logged (rule 3)."""
         self._wait(now)
         level = logging.INFO if code == "crossed" else logging.WARNING
-        if code == "absent" and not self._met:
-            # The founders don't all start at the same moment, so at first it is normal that some can't be reached.
+        if code == "occupied" or (code == "absent" and not self._met):
+            # At first, both are normal: the founders don't all start at the same moment, and a connection from before a
+            # restart may not have timed out yet.
             self._missed_since = min(self._missed_since, now)
             if now - self._missed_since < MISSED_AFTER:
                 level = logging.INFO
@@ -122,7 +124,6 @@ class Pair:
 # peer that closed its connection. Blocking calls, such as name lookups, run in threads.
 
 
-CONNECT_TIMEOUT = 1.0  # how long connecting to one address may take, in seconds
 LINES_PER_PEER = 5  # the maximum number of log lines per minute for each peer and log level
 LOOKUP_INTERVAL = 0.02  # how often to check whether a lookup has finished, in seconds
 PROBE_INTERVAL = 0.002  # how often to check whether a probe has finished, in seconds
@@ -137,10 +138,12 @@ class Dialing:
         loopback_only: bool,
         add: Callable[[socket.socket, str, str, float], SocketConnection],
         log_throttle: LogThrottle,
+        timeouts: Timeouts,
     ) -> None:
         """`add` creates a `SocketConnection`. Its arguments are a socket that is already connecting, the peer's host,
         the peer's address, and the time by which the socket must be connected."""
         self._loopback_only, self._add, self._log_throttle = loopback_only, add, log_throttle
+        self._timeout = timeouts.connect
         self._threads: list[CallInThread[Any]] = []  # not finished yet
         self.probes: dict[str, CallInThread[bool]] = {}
         """The running probes, by address."""
@@ -154,7 +157,7 @@ class Dialing:
             host, port = split_address(peer.node.id)
             peer.targets = peer.targets or self._find(peer, host, port, now)
             if peer.targets:
-                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer.node.id, now + CONNECT_TIMEOUT)
+                peer.calling = self._add(dial(peer.targets.pop(0)), host, peer.node.id, now + self._timeout)
                 return True
             if now >= peer.looked_up_since + MISSED_AFTER:
                 self.failed(peer, now, "lookup", "its name is still being looked up")
@@ -197,7 +200,7 @@ class Dialing:
         """Start checking whether a process is listening at an address."""
         host, port = split_address(address)
         if not self._loopback_only or is_loopback(host):
-            self.probes[address] = self._begin(partial(refuses, host, port), "replidict-probe")
+            self.probes[address] = self._begin(partial(refuses, host, port, self._timeout), "replidict-probe")
 
     def take_refused(self) -> list[str]:
         """Remove the probes that have finished. Returns the addresses that refuse connections."""
@@ -226,21 +229,20 @@ class Dialing:
 
 
 ROUNDS, ROUND_INTERVAL = 10, 0.01  # how many times a probe tries to connect, and the seconds between attempts
-PROBE_TIMEOUT = 1.0  # how long a probe waits for an answer, in seconds
 
 _UNUSABLE = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH})
 """Errors for addresses that this machine can't use at all, for instance IPv6 addresses if IPv6 is off."""
 
 
-def refuses(host: str, port: int) -> bool:
+def refuses(host: str, port: int, timeout: float) -> bool:
     """Connect to all IP addresses of a host. Returns True if all of them refuse the connection, and False if one does
-    not answer. Any other result, such as an accepted connection, causes a retry. Returns False after `ROUNDS` attempts.
-    Raises `ReplidictError` if the name can't be resolved."""
+    not answer within `timeout` seconds. Any other result, such as an accepted connection, causes a retry. Returns False
+    after `ROUNDS` attempts. Raises `ReplidictError` if the name can't be resolved."""
     targets = look_up(host, port)
     for _ in range(ROUNDS):
         codes: set[int | None] = set()
         for target in targets:
-            codes |= {_call(target)} - _UNUSABLE
+            codes |= {_call(target, timeout)} - _UNUSABLE
             if codes - {errno.ECONNREFUSED}:
                 break
         if codes == {errno.ECONNREFUSED} or None in codes:
@@ -249,11 +251,11 @@ def refuses(host: str, port: int) -> bool:
     return False
 
 
-def _call(target: Target) -> int | None:
+def _call(target: Target, timeout: float) -> int | None:
     """Connect to one address. Returns 0 if the connection was accepted, the error number if it failed, or None if there
     was no answer."""
     try:
-        with dial(target, PROBE_TIMEOUT) as sock:
+        with dial(target, timeout) as sock:
             connected(sock)  # raises if this socket is connected to itself
             return 0
     except TimeoutError:

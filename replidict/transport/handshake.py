@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -15,7 +16,7 @@ import msgspec
 from replidict.errors import ReplidictError, printable
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request, decode_answer, decode_request
-from replidict.protocol.peer_messages import Message, decode, encode
+from replidict.protocol.peer_messages import Message, Process, decode, encode
 from replidict.security import Security, split_address
 from replidict.transport.framing import TAG_BYTES, FrameReader, Seal, TlsPipe, WireError, frame, hkdf
 from replidict.version import OLDEST, THIS, Release
@@ -44,7 +45,7 @@ class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class Hello(Preamble, frozen=True, tag=1):
     """The first frame that each side sends, with its identity and a nonce. Release 0.1.0 does not send the fields after
-    `nonce`."""
+    `nonce`, and releases before 0.4.0 send no `process_id`."""
 
     mode: Literal["plain", "secret", "tls"]
     cluster_id: _Text
@@ -54,6 +55,12 @@ class Hello(Preamble, frozen=True, tag=1):
     level: Annotated[int, msgspec.Meta(ge=1, le=1 << 31)] = 1
     version_name: Annotated[str, msgspec.Meta(max_length=40)] = "0.1.0"
     may_hold_lease: bool = True
+    process_id: _Text = ""
+
+    @property
+    def process(self) -> Process:
+        """The sender's process."""
+        return Process(self.node_id, self.process_id)
 
     @property
     def release(self) -> Release:
@@ -69,10 +76,12 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Says why the sender is closing the connection."""
+    """Says why the sender is closing the connection. In secret mode, `mac` authenticates the code "duplicate", which
+    stops the receiver. An acceptor sends this instead of its `Proof`."""
 
     code: _Text
     text: _Text
+    mac: _Bytes = b""
 
 
 decode_preamble: Callable[[bytearray], Preamble | Refused] = msgspec.msgpack.Decoder(Preamble | Refused).decode
@@ -118,9 +127,10 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 #
 # The secret is never sent. Instead, `Security.stretch` derives a shared key from the secret and the cluster id. A
 # client uses the acceptor's cluster id. `transcript` is the SHA-256 hash of both `Hello` frames, each of which contains
-# a fresh nonce. From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives two keys for each
-# direction. One is for the proof, which is the HMAC-SHA256 of the transcript. The other is for the tags. A tag is the
-# 16-byte BLAKE2b hash (RFC 7693) of a counter and the body.
+# a fresh nonce. From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives three keys for each
+# direction. One is for the proof, which is the HMAC-SHA256 of the transcript, and one for `Refused.mac`, which is
+# computed in the same way. The third is for the tags. A tag is the 16-byte BLAKE2b hash (RFC 7693) of a counter and the
+# body.
 
 
 HANDSHAKE_MAX_BYTES = 4096
@@ -128,8 +138,10 @@ FIRST_INPUT_MAX_BYTES = 64 * 1024
 # The bodies of control frames are one byte long. A message is always longer, because it is a tagged msgpack array.
 PING, CLOSE = b"\x00", b"\x01"
 
-_REFUSALS = frozenset({"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed"})
-"""The error codes that a session may send in `Refused`."""
+_REFUSALS = frozenset(
+    {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied"}
+)
+"""The error codes that a session accepts in `Refused`. "duplicate" is accepted only if it is authenticated."""
 
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
@@ -147,6 +159,14 @@ class NodeIdentity:
     """The node's address. Empty for a client."""
     may_hold_lease: bool = True
     """Whether the node may serve reads under a lease while it is the leader (thesis 6.4.1)."""
+    process_id: str = ""
+    """The result of `new_process_id`. Empty for a client."""
+
+
+def new_process_id() -> str:
+    """Return an id for a node that is being opened. A later id sorts after an earlier one, as far as the wall clocks
+    agree. The order only breaks ties (see `raft.duplicates`)."""
+    return f"{time.time_ns():020d}-{secrets.token_hex(8)}"
 
 
 class SessionState(Enum):
@@ -216,9 +236,10 @@ class WireSession:
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
-        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease)
+        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id)
         self._hello: bytes = encode(hello)
         self._proofs = [b"", b""]  # this side's, and the one expected from the peer
+        self._refusal_macs = [b"", b""]  # likewise
         self._seals: Sequence[Seal | None] = (None, None)  # this side's, and the peer's
         self._send: Seal | None = None
         self._receive: Seal | None = None
@@ -371,14 +392,23 @@ class WireSession:
     def _read(self, body: bytearray) -> Hello | Proof:
         """Decode a handshake frame. Raises `WireError` if it is invalid, or if the peer refuses this side."""
         try:
-            said = decode_handshake(body)
+            message = decode_handshake(body)
         except _UNDECODABLE as error:
             raise WireError("protocol", "the peer sent something other than a handshake") from error
-        if isinstance(said, Refused):
+        if isinstance(message, Refused):
             # accept only these codes: others, such as `ended`, have a special meaning on this side
-            code = said.code if said.code in _REFUSALS else "refused"
-            raise WireError(code, printable(said.text), by_peer=True)
-        return said
+            code = message.code if message.code in _REFUSALS else "refused"
+            if message.code == "duplicate" and self._is_authentic(message):
+                code = message.code
+            raise WireError(code, printable(message.text), by_peer=True)
+        return message
+
+    def _is_authentic(self, refusal: Refused) -> bool:
+        """Whether a refusal comes from a node of this cluster. With TLS, the peer's certificate has been checked by the
+        time its `Hello` is accepted."""
+        if self.peer is None or self.is_client or (self._called is None and not self.proven):
+            return False
+        return hmac.compare_digest(refusal.mac, self._refusal_macs[1])
 
     def _check_hello(self, hello: Hello) -> None:
         """Check the peer's `Hello`, before the peer has authenticated."""
@@ -449,10 +479,12 @@ class WireSession:
             key = self._security.stretch(self.peer.cluster_id)
         transcript = hashlib.sha256(b"".join(frame(hello) for hello in hellos)).digest()
         sides = (b"initiator", b"acceptor") if calling else (b"acceptor", b"initiator")
-        proofs, tags = (
-            [hkdf(key, transcript, b"replidict 1 " + side + use) for side in sides] for use in (b" proof", b" tags")
+        proofs, refusals, tags = (
+            [hkdf(key, transcript, b"replidict 1 " + side + use) for side in sides]
+            for use in (b" proof", b" refusal", b" tags")
         )
         self._proofs = [hmac.digest(key, transcript, "sha256") for key in proofs]
+        self._refusal_macs = [hmac.digest(key, transcript, "sha256") for key in refusals]
         self._seals = [Seal(key) for key in tags]
 
     def _verify(self, body: bytearray) -> None:
@@ -482,5 +514,6 @@ class WireSession:
         """Send the peer the reason, and raise `WireError`."""
         text = printable(text)
         room = self.tag_bytes if self._send is not None else 0
-        self.output.append(self.seal(frame(encode(Refused(code, text)), room)))
+        mac = self._refusal_macs[0] if code == "duplicate" else b""
+        self.output.append(self.seal(frame(encode(Refused(code, text, mac)), room)))
         raise WireError(code, text)

@@ -99,7 +99,7 @@ class SocketConnection:
         """The address that this side connected to, or None if the other side connected."""
         self.node: Node | None = None
         """The peer, once both sides have accepted each other."""
-        self.hear: Callable[[Any], None] | None = None
+        self.on_message: Callable[[Any], None] | None = None
         """Called with each message from the peer `node`."""
         self.client: int | None = None
         """The client's number, if the other side is a client."""
@@ -343,7 +343,6 @@ def connected(sock: socket.socket) -> bool:
 #    because they must stop the node.
 
 
-HANDSHAKE_TIMEOUT = 2.0  # how long the handshake may take, in seconds
 READ_BYTES, READ_BYTES_UNAUTHENTICATED = 256 * 1024, 16 * 1024
 
 _READ, _WRITE = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR, POLL_EVENT_TYPE.WRITE
@@ -352,9 +351,10 @@ _READ, _WRITE = POLL_EVENT_TYPE.READ | POLL_EVENT_TYPE.ERROR, POLL_EVENT_TYPE.WR
 class Traffic:
     """The connections of one node.
 
-    `heard` is called with each message that a session yields, unless the connection has its own `hear` callback.
-    `moved` is called after a client or an unauthenticated peer has sent data. When a connection has failed, `ended` is
-    called with an error code, the error message, and whether the peer sent this error.
+    `on_event` is called with each message that a session yields, unless the connection has its own `on_message`.
+    `moved` is called after a client or an unauthenticated peer has sent data, and after a peer has sent an incomplete
+    message. When a connection has failed, `ended` is called with an error code, the error message, and whether the peer
+    sent this error.
     """
 
     def __init__(
@@ -362,12 +362,13 @@ class Traffic:
         poller: Poller,
         clock: Callable[[], float],
         *,
-        heard: Callable[[SocketConnection, Message | Request | Answer | Opened], None],
+        handshake_timeout: float,
+        on_event: Callable[[SocketConnection, Message | Request | Answer | Opened], None],
         moved: Callable[[SocketConnection], None],
         ended: Callable[[SocketConnection, str, str, bool], None],
     ) -> None:
-        self._poller, self._clock = poller, clock
-        self._heard, self._moved, self._ended = heard, moved, ended
+        self._poller, self._clock, self._handshake_timeout = poller, clock, handshake_timeout
+        self._on_session_event, self._moved, self._ended = on_event, moved, ended
         self.connections: dict[int, SocketConnection] = {}  # by file descriptor
         self.dead: list[SocketConnection] = []
         self._buffer = nonblocking.Buffer(READ_BYTES)
@@ -444,7 +445,7 @@ class Traffic:
             self.fail(connection, "absent", reason(error))
             return
         connection.connecting = connection.wants_write = False
-        connection.deadline = self._clock() + HANDSHAKE_TIMEOUT
+        connection.deadline = self._clock() + self._handshake_timeout
         self._subscribe(connection)
         connection.session.start()
         self.say(connection)
@@ -468,10 +469,10 @@ class Traffic:
         connection.heard_at = self._clock()
         try:
             for event in connection.session.receive(data):
-                if connection.hear is not None:
-                    connection.hear(event)
+                if connection.on_message is not None:
+                    connection.on_message(event)
                 else:
-                    self._heard(connection, event)
+                    self._on_session_event(connection, event)
                 if connection.dead or (connection.parting and connection.session.farewell is None):
                     return
         except WireError as error:
@@ -480,7 +481,7 @@ class Traffic:
         else:
             if connection.session.output or connection.session.tls is not None:
                 self.say(connection)
-            if connection.node is None:
+            if connection.node is None or connection.session.held:
                 self._moved(connection)
 
     def _flush(self, connection: SocketConnection) -> None:

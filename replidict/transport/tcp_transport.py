@@ -16,13 +16,14 @@ from typing_extensions import override
 from replidict.logging_thread import Logger, LogThrottle
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Answer, Request
-from replidict.protocol.peer_messages import MembersAre, Message, encode
+from replidict.protocol.peer_messages import MembersAre, Message, Process, encode
 from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
 from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair
 from replidict.transport.framing import TAG_BYTES, frame
 from replidict.transport.handshake import CLOSE, OPENED, PING, Hello, NodeIdentity, Opened, SessionState, WireSession
-from replidict.transport.sockets import HANDSHAKE_TIMEOUT, Listener, SocketConnection, Traffic
+from replidict.transport.sockets import Listener, SocketConnection, Traffic
+from replidict.transport.timeouts import PING_INTERVAL, Timeouts
 from replidict.version import Release
 
 # -- tcp transport ----------------------------------------------------------------------------------------------------
@@ -35,16 +36,14 @@ from replidict.version import Release
 # 2. The engine learns of a connection only after both sides have accepted each other. It is told once that the peer is
 #    connected, then gets the messages in order, and is told once that the peer is disconnected. Disconnections are
 #    reported by a later `tick` or poll, never by `post`.
-# 3. There is at most one connection for each pair of nodes. A new one replaces the old one.
+# 3. There is at most one connection for each pair of nodes. A new one replaces the old one only if the engine accepts
+#    it (see `raft.duplicates`).
 # 4. Unauthenticated connections can use only limited memory and processor time. For each host, they cause at most one
 #    log line per minute. A peer can cause a few lines per minute.
 # 5. The engine gets no messages from clients. From nodes that are not members, it gets only `MembersAre`.
 
 
 logger = Logger(__name__)
-
-PING_INTERVAL = 0.5  # send a ping to a peer or waiting client if nothing else was sent to it for this many seconds
-SILENCE_TIMEOUT = 2.0  # disconnect a peer if nothing was received from it for this many seconds
 
 
 class MemberInterface(Protocol):
@@ -56,8 +55,17 @@ class MemberInterface(Protocol):
     def release_refusal(self, address: str, release: Release) -> str | None:
         """Return why a node of this release is refused at this address, or None if it is accepted."""
 
-    def hear(self, address: str, message: Message) -> None:
+    def process_refusal(self, address: str, process: Process) -> tuple[str, str] | None:
+        """Return why this process of a member is refused, as (code, text), or None if it is accepted."""
+
+    def identify(self, address: str, process: Process) -> None:
+        """Called with the process of a peer, just before its connection is reported."""
+
+    def on_message(self, address: str, message: Message) -> None:
         """Called with each message from a connected peer."""
+
+    def on_partial_message(self, address: str) -> None:
+        """Called when some bytes of a message have arrived from a connected peer, and the rest is still on its way."""
 
     def members_are(self) -> MembersAre:
         """Return the list of members, to send to a non-member that connects."""
@@ -75,6 +83,21 @@ class MemberInterface(Protocol):
     def on_identity_conflict(self, witness: str) -> None:
         """Called when an authenticated node reports that it knows this node's address under another node id."""
 
+    def on_duplicate(self, witness: str) -> None:
+        """Called when an authenticated node reports that another process is running as this node."""
+
+
+def refusal(engine: MemberInterface, address: str, process: Process, release: Release) -> tuple[str, str] | None:
+    """Return why the engine refuses an authenticated member, as (code, text), or None if it accepts the member."""
+    # This comes first, because the engine records the release and the node id that it is asked about.
+    if (refused := engine.process_refusal(address, process)) is not None:
+        return refused
+    if (too_old := engine.release_refusal(address, release)) is not None:
+        return "version", too_old
+    if (problem := engine.identity_refusal(address, process.node_id)) is not None:
+        return "identity", problem
+    return None
+
 
 class TcpTransport(Transport):
     """PySyncObj's `Transport` over TCP. The constructor starts listening, and raises `ReplidictError` if it can't."""
@@ -91,19 +114,23 @@ class TcpTransport(Transport):
         security: Security,
         clock: Callable[[], float],
         max_frame_bytes: int,
+        timeouts: Timeouts,
     ) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
         self._engine: MemberInterface = sync_obj
         self._me, self._security, self._clock = identity, security, clock
-        self._max_frame_bytes = max_frame_bytes
+        self._max_frame_bytes, self._timeouts = max_frame_bytes, timeouts
         self._key = security.stretch(identity.cluster_id)
         self._tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._peers: dict[str, Pair] = {}
-        self._traffic = Traffic(poller, clock, heard=self._on_event, moved=self._moved, ended=self._ended)
+        self._traffic = Traffic(
+            poller, clock, handshake_timeout=timeouts.handshake, on_event=self._on_event, moved=self._moved,
+            ended=self._ended,
+        )  # fmt: skip
         self._connections = self._traffic.connections
         self._announced: dict[str, SocketConnection] = {}  # the connections that the engine knows of, by address
         self._log_throttle = LogThrottle(identity.address)
-        self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle)
+        self._dialing = Dialing(security.loopback_only, self._add, self._log_throttle, timeouts)
         self._encoded: tuple[Message | None, bytes] = (None, b"")
         self._last_tick = clock()
         self.clients = Clients(
@@ -244,13 +271,15 @@ class TcpTransport(Transport):
                 self._engine.on_non_member(event)
         else:
             assert connection.client is not None and isinstance(event, Request)
-            self.clients.hear(connection.client, event, connection.heard_at)
+            self.clients.on_message(connection.client, event, connection.heard_at)
 
     def _moved(self, connection: SocketConnection) -> None:
-        """Called after a client or an unauthenticated peer has sent data. For a client, checks its memory use. For a
-        peer that this side has just accepted, calls `_expect`."""
+        """Called after a peer has sent an incomplete message, or a client or an unauthenticated peer has sent data."""
         session = connection.session
-        if connection.client is not None:
+        if connection.node is not None:
+            if not connection.dead:
+                self._engine.on_partial_message(connection.node.id)
+        elif connection.client is not None:
             self.clients.check_room(connection.client)
         elif session.state is SessionState.AWAIT_PING and session.peer is not None and session.unwelcome is None:
             self._expect(connection, session.peer.address)
@@ -268,11 +297,16 @@ class TcpTransport(Transport):
             self._complain(connection, "member", session.unwelcome or "")
             self._send_and_close(connection, frame(encode(session.farewell), self._tag_bytes))
             return
-        peer = self._peers.get(session.peer.address) if session.peer is not None else None
+        assert session.peer is not None
+        peer, process = self._peers.get(session.peer.address), session.peer.process
         if peer is None or peer.node.id in self._cut:
             self._traffic.fail(connection, "dropped", "it is no longer a member" if peer is None else "it is cut off")
             return
         address = peer.node.id
+        # Ask again, because another process may have completed its handshake since this one was admitted.
+        if (refused := self._engine.process_refusal(address, process)) is not None:
+            self._traffic.fail(connection, *refused)
+            return
         if peer.live is not None:
             self._traffic.fail(peer.live, "replaced", "the peer made a new one")
         self._report_lost(address)
@@ -281,9 +315,10 @@ class TcpTransport(Transport):
             self._traffic.fail(peer.calling, "replaced", "the peer made one first")
         peer.opened(connection, now)
         connection.node = peer.node
-        connection.hear = partial(self._engine.hear, address)
+        connection.on_message = partial(self._engine.on_message, address)
         self._announced[address] = connection
         self._dialing.connected(address, now)
+        self._engine.identify(address, process)
         self._onNodeConnected(peer.node)
 
     def _expect(self, connection: SocketConnection, address: str) -> None:
@@ -307,7 +342,7 @@ class TcpTransport(Transport):
                 self._make_room()
             self._forget(connection)
             connection.parting = True
-            connection.deadline = self._clock() + HANDSHAKE_TIMEOUT
+            connection.deadline = self._clock() + self._timeouts.handshake
             self._tick_by(connection.deadline)
 
     def _forget(self, connection: SocketConnection) -> None:
@@ -333,6 +368,8 @@ class TcpTransport(Transport):
         self._forget(connection)
         if code == "identity" and by_peer and connection.session.proven and connection.session.peer is not None:
             self._engine.on_identity_conflict(connection.session.peer.address)
+        if code == "duplicate" and by_peer and connection.session.peer is not None:
+            self._engine.on_duplicate(connection.session.peer.address)
         address = connection.called if connection.node is None else connection.node.id
         peer = self._peers.get(address) if address is not None else None
         if peer is None:
@@ -354,8 +391,9 @@ class TcpTransport(Transport):
                 self._wake = min(self._wake, peer.due)
 
     def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
-        """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed."""
-        if code in ("lost", "ended", "dropped", "closed", "crossed"):
+        """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
+        engine has refused the process, which the engine logs itself."""
+        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate"):
             return
         session = connection.session
         who = connection.remote
@@ -382,8 +420,8 @@ class TcpTransport(Transport):
             awaited = self.clients.needs_pings(connection.client)
             due, code, why = self.clients.deadline(connection.client, now)
         elif connection.node is not None:
-            due, code = connection.heard_at + SILENCE_TIMEOUT, "silent"
-            why = f"nothing heard for {SILENCE_TIMEOUT:.0f} s"
+            due, code = connection.heard_at + self._timeouts.silence, "silent"
+            why = f"nothing heard for {self._timeouts.silence:.3g} s"
         else:
             due, code = connection.deadline, "dropped" if connection.parting else "timeout"
             why = "no answer" if connection.connecting else "the handshake took too long"
@@ -419,18 +457,16 @@ class TcpTransport(Transport):
         if peer is None:
             why = f"{address!r} is no member of the cluster that {self._me.address} is in: add it, or check peers="
             return "member", why
-        if (too_old := self._engine.release_refusal(address, hello.release)) is not None:
-            return "version", too_old
-        if (problem := self._engine.identity_refusal(address, hello.node_id)) is not None:
-            return "identity", problem
         if peer.crossed(self._clock()):
             return "crossed", f"{self._me.address} and {address} called each other, and one call is enough"
-        return None
+        if peer.live is None:
+            self._report_lost(address)  # the old connection may have failed in this very poll
+        return refusal(self._engine, address, hello.process, hello.release)
 
     def _on_call(self, sock: socket.socket, remote: str) -> None:
         """Handle a connection that the listener has accepted."""
         self._make_room()
-        self._add(sock, remote, None, self._clock() + HANDSHAKE_TIMEOUT)
+        self._add(sock, remote, None, self._clock() + self._timeouts.handshake)
 
     def _make_room(self) -> None:
         """If the limit on unauthenticated connections is reached, close one of them to make room."""

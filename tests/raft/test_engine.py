@@ -156,7 +156,7 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
         until(cluster, lambda: engine.read_index.lease_until > leader.clock(), "it has a lease")
         said = engine.members_are()
         assert said.election_timeout == cluster.options.election_timeout
-        engine.hear(next(iter(engine.peers)), msgspec.structs.replace(said, election_timeout=0.0))
+        engine.on_message(next(iter(engine.peers)), msgspec.structs.replace(said, election_timeout=0.0))
         cluster.loop.run_until(cluster.loop.now + 1)
         assert engine.state.is_leader and engine.read_index.lease_until <= leader.clock()
 

@@ -80,7 +80,7 @@ class Follower:
     def hear(self, message: Any) -> list[Any]:
         """Handle a message from the leader, and return the answers."""
         self.sent.clear()
-        self.engine.hear("b:1", message)
+        self.engine.on_message("b:1", message)
         self.node.step()
         return list(self.sent)
 
@@ -266,7 +266,7 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
                 patched.setattr(snapshot, "check", check)
                 for piece in pieces[:-1]:
                     one.hear(piece)
-                one.engine.hear("b:1", pieces[-1])
+                one.engine.on_message("b:1", pieces[-1])
             incoming = one.engine.snapshots._incoming
             assert incoming is not None and incoming.checking is not None
             assert (incoming.checking.exception() is None) == (when == "installed")

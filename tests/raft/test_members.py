@@ -209,13 +209,13 @@ def test_configurations_in_a_log() -> None:
     it is truncated, the previous one is in force again."""
     known = Configurations(members(0, "abc"), [entry(3, "abc", "d"), Entry(4, 1, cmd.NO_OP), entry(5, "ab", "d")])
     assert known.current == members(5, "ab", "d")
-    assert known.heard == {"a:1", "b:1", "c:1", "d:1"}
+    assert known.addresses == {"a:1", "b:1", "c:1", "d:1"}
     assert known.committed(4) == members(3, "abc", "d")
     assert known.cut(5) and known.current == members(3, "abc", "d")
     assert not known.cut(4)
     assert known.applied(2) is None
     assert known.applied(4) == members(3, "abc", "d")
-    assert known.heard == {"a:1", "b:1", "c:1", "d:1"}
+    assert known.addresses == {"a:1", "b:1", "c:1", "d:1"}
     assert not known.note([entry(2, "a")]), "one that is older than what is known changes nothing"
 
 

@@ -17,6 +17,7 @@ from typing_extensions import override
 from replidict.storage import snapshot
 from replidict.testing.simulator.machine import Machine, SimulatedNode, World, nothing
 from replidict.testing.simulator.simulate import Nemesis
+from tests.simulator.clones import ShortLivedClone
 from tests.simulator.disk import POINTS, Fault, disk_of
 
 KINDS = (
@@ -49,6 +50,7 @@ class AllFaults(Nemesis):
                 kinds += drawn * rng.choice((1, 1, 2))
             other = random.Random(f"{cluster.seed} refusals")
             kinds += [kind for kind in refusals if other.random() < 0.2]
+            kinds += [kind for kind in ("clone", "narrow link") if other.random() < 0.25]
         pace = rng.choice((0.3, 1.0, 2.0, 5.0)), rng.choice((0.05, 0.5, 2.0, 5.0))
         super().__init__(cluster, rng, drift=drift, kinds=kinds, pace=pace)
         self._table |= {
@@ -61,6 +63,7 @@ class AllFaults(Nemesis):
             "leader reaches few": self._leader_reaches_few,
             "damaged snapshot": self._damage,
             "backups": self._back_up,
+            "clone": self._clone,
             **refusals,
             **(changes or {}),
         }
@@ -71,6 +74,8 @@ class AllFaults(Nemesis):
             disk_of(machine).full = False
             disk_of(machine).fault = None
             machine.before_job = machine.before_step = nothing
+        for clone in self._cluster.clones:
+            clone.crash()
         super().stop()
 
     @override
@@ -78,6 +83,18 @@ class AllFaults(Nemesis):
         if machine.node is None:
             disk_of(machine).full = False
         super()._start(machine)
+
+    def _clone(self) -> bool:
+        """Start a copy of a running node, often of the leader. The copy may reach only some of the others."""
+        original = self._rng.choice((self._leader(), self._machine()))
+        if original is None or original.node is None:
+            return False
+        clone = ShortLivedClone(original)
+        others = [other for other in self._cluster.machines if self._rng.random() < 0.3]
+        self._cluster.network.block([(clone.endpoint, other) for other in others])
+        clone.start()
+        self._cluster.loop.after(self._rng.uniform(0.5, 5.0), clone.crash)
+        return True
 
     def _transfer(self) -> bool:
         machine = self._leader()

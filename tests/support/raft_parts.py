@@ -21,6 +21,7 @@ from replidict.protocol.peer_messages import AppendReply, Entry, Message
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot
+from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
@@ -103,7 +104,7 @@ class Parts:
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.reconfiguration = Reconfiguration(
-            state, outbox, log, self.replication, self.transfer, self.digest_comparison
+            state, outbox, log, self.replication, self.transfer, self.digest_comparison, Links(state, outbox)
         )
         log.follow_configuration()
         for peer in state.peers.values():

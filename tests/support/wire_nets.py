@@ -16,6 +16,7 @@ import pytest
 from pysyncobj.node import Node
 from pysyncobj.poller import Poller, PollPoller
 
+from replidict.options import Options
 from replidict.protocol.peer_messages import MembersAre, Message, TimeoutNow
 from replidict.security import Mode, Security
 from replidict.testing.cluster import free_addresses
@@ -23,6 +24,7 @@ from replidict.transport import sockets
 from replidict.transport.framing import frame
 from replidict.transport.handshake import OPENED, NodeIdentity, WireSession
 from replidict.transport.tcp_transport import TcpTransport
+from replidict.transport.timeouts import Timeouts
 from tests.support.wire import Certificates, output_of
 
 MAX_FRAME = 6 * 1024 * 1024
@@ -98,6 +100,7 @@ class Host:
         poller: Callable[[], Poller] = PollPoller,
         admit: Callable[[str, str], str | None] = lambda address, node_id: None,
         farewell: Callable[[], Message | None] = lambda: None,
+        options: Options | None = None,
     ) -> None:
         self.address, self.poller = address, poller()
         self.events: list[Event] = []
@@ -107,24 +110,29 @@ class Host:
         self.closed: list[tuple[str, bool]] = []  # peers that closed a connection, and whether they may hold a lease
         self.refused: list[str] = []  # addresses where a probe found nobody
         self.on_connected: Callable[[Node], object] = lambda node: None
-        self.on_message: Callable[[Node, Message], None] = lambda node, message: None
+        self.partial: list[str] = []  # the sender, each time that a part of a message has arrived
+        self.duplicate_for: list[str] = []  # nodes that say that another process runs as this one
+        self.after_message: Callable[[Node, Message], None] = lambda node, message: None
         self.identity_refusal, self.members_are = admit, farewell
         self.release_refusal = lambda address, release: None
+        self.process_refusal = lambda address, process: None
+        self.identify = lambda address, process: None
+        self.on_partial_message, self.on_duplicate = self.partial.append, self.duplicate_for.append
         self.on_non_member, self.on_identity_conflict = self.members.append, self.denied.append
         self.peer_closed = lambda address, may_hold_lease: self.closed.append((address, may_hold_lease))
         self.peer_refused = self.refused.append
         self.wire = TcpTransport(
             self, Node(address), [Node(peer) for peer in peers], poller=self.poller,
             identity=NodeIdentity("c1", f"id of {address}", address, may_hold_lease), security=security,
-            clock=lambda: net.now, max_frame_bytes=MAX_FRAME,
+            clock=lambda: net.now, max_frame_bytes=MAX_FRAME, timeouts=Timeouts.of(options or Options()),
         )  # fmt: skip
         self.wire.setOnNodeConnectedCallback(lambda node: self._event("+", node))
         self.wire.setOnNodeDisconnectedCallback(lambda node: self._event("-", node))
 
-    def hear(self, address: str, message: Message) -> None:
+    def on_message(self, address: str, message: Message) -> None:
         assert address in self.up
         self.heard.append((address, message))
-        self.on_message(Node(address), message)
+        self.after_message(Node(address), message)
 
     def _event(self, sign: str, node: Node) -> None:
         assert (node.id in self.up) == (sign == "-"), "connected and disconnected come in turn"

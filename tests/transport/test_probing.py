@@ -58,7 +58,7 @@ def probed(monkeypatch: pytest.MonkeyPatch, *targets: Callable[[], socket.socket
     """Whether `refuses` is true for a name with these addresses."""
     monkeypatch.setattr(dialing, "look_up", lambda host, port: targets)
     monkeypatch.setattr(dialing, "dial", lambda target, timeout: target())
-    return refuses("localhost", 1)
+    return refuses("localhost", 1, 1.0)
 
 
 def dialer(port: int) -> Callable[[], socket.socket]:

@@ -194,11 +194,11 @@ def test_callbacks_may_do_anything(net: Net, poller: Callable[[], Poller]) -> No
             two.wire.dropNode(Node(three.address))
             two.wire.addNode(Node(three.address))
 
-    two.on_message = react
+    two.after_message = react
     for term in range(6):
         assert one.send(two, TimeoutNow(term))
     net.run(lambda: len(two.events) == 6 and len(two.up) == 2)
-    two.on_message = lambda node, message: None
+    two.after_message = lambda node, message: None
     assert [message.term for message in two.messages_of(one)] == [0, 1, 2, 3]
     assert [message.term for message in one.messages_of(two)] == [0, 1, 2, 3]
     serves(net, [one, two, three])
@@ -218,11 +218,11 @@ def test_a_lost_connection_inside_send(net: Net) -> None:
 def test_what_the_engine_raises_passes_through(net: Net) -> None:
     """An error in the engine's callback is raised by the poll, because it must stop the node."""
     one, two = net.mesh(2, "plain")
-    two.on_message = Mock(side_effect=RuntimeError("disk"))
+    two.after_message = Mock(side_effect=RuntimeError("disk"))
     one.send(two, TimeoutNow(1))
     with pytest.raises(RuntimeError, match="disk"):
         net.pass_time(1)
-    two.on_message = lambda node, message: None
+    two.after_message = lambda node, message: None
     serves(net, [one, two])
 
 

@@ -18,7 +18,7 @@ from replidict.errors import ClosedError, RemovedError, ReplidictError, StorageE
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import Message
+from replidict.protocol.peer_messages import Message, Process
 from replidict.security import split_address
 from replidict.storage import schema
 from replidict.storage.directory import InitialState, write_founding_facts
@@ -220,6 +220,8 @@ class Machine:
     def __init__(self, cluster: World, address: str, beginning: InitialState) -> None:
         self.cluster = cluster
         self.address = address
+        self.endpoint = address
+        """The machine's name on the network. It differs from the address only for a clone."""
         self.name = split_address(address)[0]
         self.rng = random.Random(f"{cluster.seed} {self.name}")
         self.disk = self._new_disk(beginning)
@@ -365,8 +367,9 @@ class Machine:
 
     def _transport(self, *arguments: Any) -> SimulatedTransport:
         cluster, on_send = self.cluster, partial(self.cluster.observer.sent, self)
-        hello = SimulatedHello(self.disk.node_id, self.release, cluster.options.lease_reads)
-        self.transport = SimulatedTransport(cluster.network, self.address, hello, on_send, *arguments)
+        process_id = f"{cluster.loop.now:016.6f} {self.endpoint} {self.incarnation}" if self.release == THIS else ""
+        hello = SimulatedHello(Process(self.disk.node_id, process_id), self.release, cluster.options.lease_reads)
+        self.transport = SimulatedTransport(cluster.network, self.endpoint, hello, on_send, *arguments)
         return self.transport
 
     def _job_time(self) -> float:
@@ -433,7 +436,7 @@ class Machine:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.cluster.network.died(self.address, silently=silently)
+        self.cluster.network.died(self.endpoint, silently=silently)
         for hook in self.on_end:
             hook()
         return node
@@ -569,6 +572,8 @@ class World:
         self.observer = observe(self)
         self.machines: dict[str, Machine] = {}
         """All machines that were ever added, by address, including those whose nodes are no longer members."""
+        self.clones: list[Machine] = []
+        """The machines that run on a copy of another machine's disk."""
         self.on_machine: list[Callable[[Machine], None]] = []
         self._disks = 0
         self.founders = addresses
@@ -604,7 +609,7 @@ class World:
 
     def destroy(self) -> None:
         """Free all resources, including those of running nodes."""
-        for machine in self.machines.values():
+        for machine in (*self.machines.values(), *self.clones):
             node = machine._gone(silently=False)
             if node is not None:
                 machine._abandon(node)

@@ -12,10 +12,11 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 from typing_extensions import override
 
-from replidict.protocol.peer_messages import MembersAre, Message, decode, encode
+from replidict.protocol.peer_messages import MembersAre, Message, Process, decode, encode
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.transport.dialing import MISSED_CALL, ROUND_INTERVAL, ROUNDS
-from replidict.transport.tcp_transport import MemberInterface
+from replidict.transport.tcp_transport import MemberInterface, refusal
+from replidict.transport.timeouts import Timeouts
 from replidict.version import Release
 
 # -- network ----------------------------------------------------------------------------------------------------------
@@ -38,9 +39,13 @@ from replidict.version import Release
 #    neither. A device between two nodes, such as a firewall, may also refuse connections. To each of the two nodes,
 #    this looks as if the other node's process had ended.
 # 6. Messages are encoded when they are sent and decoded when they are received, as on a real network.
+# 7. A direction with limited bandwidth carries one message at a time. The receiver sees the bytes of a large message
+#    arrive bit by bit.
+# 8. A machine's name on the network, its *endpoint*, is normally its address. A clone has an endpoint of its own. It
+#    can call others, but calls to its address reach the original.
 
 
-SILENCE_TIMEOUT = HANDSHAKE_TIMEOUT = 2.0
+SILENCE_TIMEOUT, HANDSHAKE_TIMEOUT = Timeouts().silence, Timeouts().handshake
 """How long a connection may go without receiving a message, and how long a handshake may take, in seconds. After that,
 a node drops the connection."""
 
@@ -48,11 +53,19 @@ MOST_MESSAGES = 300_000
 """The maximum number of messages in a run, thirty times the usual number. Exceeding it is reported as a message
 storm."""
 
+TRICKLE_INTERVAL = 0.03
+"""How often a receiver gets some more bytes of a large message (rule 7), in seconds."""
+
+
+def address_of(endpoint: str) -> str:
+    """Return the address that a machine claims. A clone's endpoint is that address, a space and a name (rule 8)."""
+    return endpoint.partition(" ")[0]
+
 
 class SimulatedHello(NamedTuple):
     """What a node sends in the handshake to identify itself."""
 
-    node_id: str
+    process: Process
     release: Release
     may_hold_lease: bool
 
@@ -62,6 +75,7 @@ class Channel:
 
     def __init__(self) -> None:
         self.last_arrival = 0.0
+        self.busy_until = 0.0  # when the last message will have left the sender (rule 7)
         self.sent = self.delivered = self.bytes = 0
         self.lost_after: int | None = None  # messages with a greater number are lost
         self.stalled: list[tuple[int, Kind, bytes]] = []
@@ -104,7 +118,7 @@ class End(Protocol):
         """Queue a network event for the node's next step."""
 
 
-Kind = Literal["call", "answer", "farewell", "open", "message", "closed", "lost", "refused"]
+Kind = Literal["call", "answer", "farewell", "duplicate", "open", "partial", "message", "closed", "lost", "refused"]
 Event = tuple[Kind, SimulatedConnection, bytes]
 """A network event: (kind, connection, data). The data is either empty or an encoded message."""
 
@@ -122,6 +136,7 @@ class Network:
         self.capacity = 1 << 30  # `send` returns False while more bytes than this are in flight in one direction
         self.blocked = Counter[tuple[str, str]]()  # (sender, receiver) -> number of `block` calls in effect
         self.slow: dict[tuple[str, str], float] = {}
+        self.bandwidth: dict[tuple[str, str], float] = {}  # (sender, receiver) -> bytes per second, if limited
         self.refusing = Counter[frozenset[str]]()  # pair -> number of `refuse_between` calls in effect
         self.filter: Callable[[str, str, Message], bool] | None = None  # for tests: whether to deliver a message
         self._transports: dict[str, SimulatedTransport] = {}  # the transports of running nodes, by address
@@ -202,11 +217,14 @@ class Network:
         if not connection.opened:
             self.cut(connection)
 
-    def refuse(self, connection: SimulatedConnection, why: str) -> None:
-        """Close a connection because one end has rejected the identity of the other."""
+    def refuse(self, connection: SimulatedConnection, refused: str, code: str, why: str) -> None:
+        """Close a connection because the end `refused` was rejected by the other one."""
         self.refused += 1
         self.trace.note("network", "refused", f"{connection.number} {connection.ends}: {why}")
-        self.cut(connection)
+        if code == "duplicate" and not connection.opened:
+            self.post(connection, refused, "duplicate")  # the handshake then times out
+        else:
+            self.cut(connection)
 
     def bid_farewell(self, connection: SimulatedConnection, data: bytes) -> None:
         """Send a last message to a caller that is not a member, and close the connection after a timeout."""
@@ -256,7 +274,7 @@ class Network:
             end.receive((how, connection, b""))
         rng = self.rng
         pause = rng.choice((0.0, 0.2, 0.5)) * rng.random() if connection.opened else rng.uniform(0.2, 0.5)
-        self.call(address, connection.other(address), pause)
+        self.call(address, address_of(connection.other(address)), pause)
 
     def cut_some(self) -> bool:
         """Cut a random connection. Returns False if there is none."""
@@ -310,6 +328,7 @@ class Network:
     def heal(self) -> None:
         """End all network faults."""
         self.slow.clear()
+        self.bandwidth.clear()
         self.refusing.clear()
         self.heavy_tail = 0.0
         blocked = list(self.blocked)
@@ -351,8 +370,22 @@ class Network:
         channel.sent += 1
         channel.bytes += len(data)
         now = self.loop.now + self.ends[sender].lag
-        channel.last_arrival = at = max(channel.last_arrival, now + self._delay(sender, receiver))
+        begins = max(channel.busy_until, now)
+        channel.busy_until = begins + len(data) / self.bandwidth.get((sender, receiver), float("inf"))
+        delay = self._delay(sender, receiver)
+        channel.last_arrival = at = max(channel.last_arrival, channel.busy_until + delay)
         self.loop.at(at, partial(self._arrive, connection, receiver, channel.sent, kind, data))
+        if channel.busy_until - begins > TRICKLE_INTERVAL:
+            self.loop.at(begins + delay, partial(self._trickle, connection, receiver, channel.sent))
+
+    def _trickle(self, connection: SimulatedConnection, receiver: str, number: int) -> None:
+        """Deliver some bytes of a message, again and again until all of it has arrived (rule 7)."""
+        channel = connection.channels[receiver]
+        if connection.cut or channel.delivered >= number:
+            return
+        if channel.delivered == number - 1 and not self.blocked[connection.other(receiver), receiver]:
+            self.ends[receiver].receive(("partial", connection, b""))
+        self.loop.after(TRICKLE_INTERVAL, partial(self._trickle, connection, receiver, number))
 
     def _arrive(self, connection: SimulatedConnection, receiver: str, number: int, kind: Kind, data: bytes) -> None:
         channel = connection.channels[receiver]
@@ -435,7 +468,7 @@ class SimulatedTransport(Transport):
     def handle(self, event: Event) -> None:
         """Process a network event, and notify the engine."""
         kind, connection, data = event
-        address = connection.other(self.address)
+        address = address_of(connection.other(self.address))
         node, live = self.wanted.get(address), self._live.get(address)
         if kind == "call":
             self._called(connection, node)
@@ -445,30 +478,32 @@ class SimulatedTransport(Transport):
             self._network.cut(connection)
         elif kind == "message":
             if live is connection:
-                self._engine.hear(address, decode(data))
+                self._engine.on_message(address, decode(data))
+        elif kind == "partial":
+            if live is connection:
+                self._engine.on_partial_message(address)
+        elif kind == "duplicate":
+            if self.hello.process.process_id:  # older releases take this for an ordinary refusal
+                self._engine.on_duplicate(address)
         elif kind in ("lost", "closed"):
             if live is connection:
                 self._lose(connection, node, kind)
         elif kind == "refused":
             if live is None and self._closed.get(address) is connection:
                 self._engine.peer_refused(address)
-        elif kind == "open":
+        elif self._admits(connection):
+            if kind == "answer":
+                self._network.post(connection, connection.other(self.address), "open")
             self._open(connection, node)
-        elif (refused := self._refusal(connection, address)) is not None:
-            self._network.refuse(connection, refused)
-        elif kind == "answer":
-            self._network.post(connection, address, "open")
-            self._open(connection, node)
-        else:
-            self._open(connection, node)
-            self._engine.hear(address, decode(data))
+            if kind == "farewell":
+                self._engine.on_message(address, decode(data))
 
     def _lose(self, connection: SimulatedConnection, node: Node, kind: Kind) -> None:
         del self._live[node.id]
         self._onNodeDisconnected(node)
         if kind == "closed":
             self._closed[node.id] = connection
-            self._engine.peer_closed(node.id, connection.hellos[node.id].may_hold_lease)
+            self._engine.peer_closed(node.id, self._hello_of_peer(connection).may_hold_lease)
 
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
@@ -476,16 +511,21 @@ class SimulatedTransport(Transport):
         if node is None:
             self._parting.add(connection)
             self._network.bid_farewell(connection, encode(self._engine.members_are()))
-        elif (refused := self._refusal(connection, node.id)) is not None:
-            self._network.refuse(connection, refused)
-        else:
-            self._network.post(connection, node.id, "answer")
+        elif self._admits(connection):
+            self._network.post(connection, connection.other(self.address), "answer")
 
-    def _refusal(self, connection: SimulatedConnection, address: str) -> str | None:
-        hello = connection.hellos[address]
-        return self._engine.release_refusal(address, hello.release) or self._engine.identity_refusal(
-            address, hello.node_id
-        )
+    def _hello_of_peer(self, connection: SimulatedConnection) -> SimulatedHello:
+        return connection.hellos[connection.other(self.address)]
+
+    def _admits(self, connection: SimulatedConnection) -> bool:
+        """Whether the engine accepts the other end of a connection. If not, that end is refused."""
+        endpoint, hello = connection.other(self.address), self._hello_of_peer(connection)
+        refused = refusal(self._engine, address_of(endpoint), hello.process, hello.release)
+        if refused is not None:
+            self._network.refuse(connection, endpoint, *refused)
+        elif (live := self._live.get(address_of(endpoint))) is not None and endpoint not in live.ends:
+            raise Violation("one process", f"{self.address} accepts {endpoint} while it is connected to {live.ends}")
+        return refused is None
 
     def _parted(self, connection: SimulatedConnection, kind: Kind, data: bytes) -> None:
         """Close the connection to a node that is not a member. If the node has sent a list of members, pass that to the
@@ -501,4 +541,5 @@ class SimulatedTransport(Transport):
             self._network.cut(self._live[node.id])  # the peer must notice that the old connection is gone
             self._onNodeDisconnected(node)
         self._live[node.id] = connection
+        self._engine.identify(node.id, self._hello_of_peer(connection).process)
         self._onNodeConnected(node)

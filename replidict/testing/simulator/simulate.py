@@ -56,6 +56,7 @@ class Nemesis:
             "one-way": self._one_way,
             "connection lost": cluster.network.cut_some,
             "slow link": self._slow_link,
+            "narrow link": self._narrow_link,
         }
 
     def stop(self) -> None:
@@ -180,6 +181,14 @@ class Nemesis:
         self._later(partial(network.slow.pop, (a, b), None))
         return True
 
+    def _narrow_link(self) -> bool:
+        """Limit the bandwidth of all connections of one machine."""
+        network, rate = self._cluster.network, self._rng.choice((10_000.0, 30_000.0, 200_000.0))
+        for direction in self._around(self._machine().address):
+            network.bandwidth[direction] = rate
+            self._later(partial(network.bandwidth.pop, direction, None), 3.0)
+        return True
+
 
 # -- simulate ---------------------------------------------------------------------------------------------------------
 #
@@ -197,7 +206,7 @@ FAULTS: dict[str, tuple[str, ...]] = {
     "crash": ("crash", "crash of the leader", "crash of all", "power loss"),
     "pause": ("pause", "pause of the leader"),
     "partition": ("node cut off", "leader cut off", "split", "one-way", "connection lost"),
-    "slow network": ("slow link",),
+    "slow network": ("slow link", "narrow link"),
     "slow disk": ("slow node",),
     "clock": ("clock rate",),
 }

@@ -27,6 +27,7 @@ E16  A write takes 100 ms: no write waits for a timer.
 from __future__ import annotations
 
 from tests.simulator.mutants import (
+    connections,
     coordination,
     digest_comparison,
     elections,
@@ -43,6 +44,7 @@ __all__ = [
     "MUTANTS",
     "STORY_OPTIONS",
     "Mutant",
+    "connections",
     "coordination",
     "digest_comparison",
     "elections",

@@ -266,7 +266,7 @@ def acknowledge_a_snapshot_when_installed() -> Replacements:
 @mutant("fig. 13", scenario=scenarios.a_snapshot_that_does_not_fit_at_first)
 def go_on_when_there_is_room() -> Replacements:
     """A snapshot is never sent if the queue is full at first, and the leader keeps its log for it for ever."""
-    yield install_snapshot.InstallSnapshot, "heard", lambda self, sender: None
+    yield install_snapshot.InstallSnapshot, "on_append_reply", lambda self, sender: None
 
 
 @mutant("E5", 100)

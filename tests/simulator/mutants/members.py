@@ -155,10 +155,10 @@ def listen_until_it_is_committed() -> Replacements:
     """A node ignores a member that an uncommitted change removes. If that member is elected, it can't undo the change
     there."""
 
-    def heard(self: configuration.Configurations) -> frozenset[str]:
+    def addresses(self: configuration.Configurations) -> frozenset[str]:
         return self.current.all
 
-    yield configuration.Configurations, "heard", property(heard)
+    yield configuration.Configurations, "addresses", property(addresses)
 
 
 @mutant("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)

@@ -1,0 +1,131 @@
+"""Keeps a second process of a member out of the cluster, such as one that runs on a copy of the member's directory.
+
+Both processes have the same address and node id, but each lacks the votes and entries that the other one has stored. If
+they took turns as one member, acknowledged writes would be lost. So each process also has an id of its own.
+
+Rules:
+
+1. A process is refused while this node is connected to that member, or while a peer reports a connection to another
+   process of that member (see `raft.links`). The refused process keeps trying. After a real restart, it is accepted as
+   soon as the old connections have been reset or have timed out.
+2. A node that learns of a rival of a connected process sends that process a request. An answer proves that the process
+   was still running after the rival had started: it has *outlived* the rival's start. Other messages prove nothing,
+   because a dead process may have sent them long ago.
+3. A rival that connects again after this proof is a duplicate. It is told so, and stops for good, because its directory
+   lacks what the other process has stored.
+4. If members that could not reach each other have accepted different processes, the process that most other members
+   are connected to wins. If there is none, the older one wins. The loser is disconnected, and then treated as in rule
+   3. If members disagree about the winner, both processes may stop, which is safe.
+5. Processes of releases before 0.4.0 have no id. Rule 1 protects the connections of this node from them, too, but they
+   never stop, and they accept any process themselves.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import NoReturn
+
+from replidict.errors import StorageError
+from replidict.protocol.peer_messages import Link, MembersReply, MembersRequest, Process
+from replidict.raft.links import Links
+from replidict.raft.outbox import Outbox, TransportInterface
+from replidict.raft.state import Peer, RaftState
+from replidict.storage.directory import leave_note
+
+REFUSED_MAX = 4
+"""How many refused processes are remembered for each member."""
+
+
+class Duplicates:
+    """Decides which process of a member may be connected."""
+
+    def __init__(self, state: RaftState, outbox: Outbox, links: Links, network: TransportInterface) -> None:
+        self._state, self._outbox, self._links, self._network = state, outbox, links, network
+
+    def refusal(self, peer: Peer, process: Process) -> tuple[str, str] | None:
+        """Return why a process that claims to be `peer` is refused, as (code, text), or None if it is accepted."""
+        state, links = self._state, self._links_to(peer, process.node_id)
+        if state.address not in links and all(link.process == process for link in links.values()):
+            return None
+        if process not in peer.refused:
+            peer.refused = [*peer.refused, process][-REFUSED_MAX:]
+            self._links.changed = True
+        if any(process.process_id in link.outlived for link in links.values()):
+            state.warn(
+                f"processes of {peer.address}",
+                f"refused a second process of {peer.address}, because the first one is still running. Is it a copy of "
+                "that node's directory or machine?",
+                logging.WARNING,
+            )
+        if self._has_lost(process, links):
+            return "duplicate", f"another process is running as {peer.address}"
+        return "occupied", f"an earlier connection of {peer.address} to the cluster is still open"
+
+    def tick(self) -> None:
+        """Ask processes that have rivals whether they are alive (rule 2), and disconnect losers (rule 4)."""
+        if not self._links.changed:
+            return
+        for peer in list(self._state.peers.values()):
+            if not peer.connected:
+                continue
+            links = self._links_to(peer, peer.process.node_id)
+            if self._has_lost(peer.process, links):
+                self._network.dropNode(peer.node)
+                self._network.addNode(peer.node)
+            elif not peer.challenged and not set(rivals := self._rivals(peer, links)).issubset(peer.outlived):
+                # Every release answers `MembersRequest`, whether or not it is the leader.
+                peer.challenged = self._outbox.ask(peer, MembersRequest, partial(self._on_answer, peer, rivals))
+
+    def _on_answer(self, peer: Peer, rivals: list[str], answer: MembersReply | None) -> None:
+        peer.challenged, self._links.changed = False, True
+        if answer is not None:
+            peer.outlived = rivals
+
+    def _links_to(self, peer: Peer, node_id: str) -> dict[str, Link]:
+        """Return the known connections to the node with this id at the peer's address, by the member at their other
+        end."""
+        state = self._state
+        links = {
+            other.address: other.report.links[peer.address]
+            for other in state.peers.values()
+            if other.report is not None and peer.address in other.report.links
+        }
+        if peer.connected:
+            links[state.address] = Link(peer.process, peer.outlived)
+        return {address: link for address, link in links.items() if link.process.node_id == node_id}
+
+    def _rivals(self, peer: Peer, links: dict[str, Link]) -> list[str]:
+        """Return the ids of the processes that have also claimed to be this connected peer."""
+        elsewhere = {link.process for link in links.values()}
+        for other in self._state.peers.values():
+            if other.report is not None:
+                elsewhere.update(other.report.refused.get(peer.address, ()))
+        # This node may have refused a process with the peer's own id: old releases have none, and a copy of a running
+        # machine has the same one.
+        rivals = (elsewhere - {peer.process}) | set(peer.refused)
+        return sorted(rival.process_id for rival in rivals if rival.node_id == peer.process.node_id)
+
+    def _has_lost(self, process: Process, links: dict[str, Link]) -> bool:
+        """Whether another process is known to have outlived the start of this one, and wins against it (rule 4)."""
+
+        def rank(candidate: Process) -> tuple[bool, str]:
+            accepted_by = sum(link.process == candidate for link in links.values())
+            return 2 * accepted_by <= len(self._state.peers), candidate.process_id
+
+        return any(
+            process.process_id in link.outlived and rank(link.process) < rank(process) for link in links.values()
+        )
+
+    def stop(self, witness: str) -> NoReturn:
+        """Raise `StorageError`, because a member has found that this process is a duplicate (rule 3)."""
+        state = self._state
+        text = (
+            f"another process is already running as {state.address}, with the same node id, as {witness} has found. "
+            "One of the two directories is a copy, for instance in a cloned machine or an overlapping deployment. This "
+            "process has stopped, because two processes of one member would lose acknowledged writes. Keep the other "
+            f"one, and delete this directory. If the other one is gone, remove {state.address} from the cluster, then "
+            "start this node with an empty directory and join="
+        )
+        # Leave a note, or a supervisor would restart this process until it gets in while the other one is down.
+        raise StorageError(f"{state.store.name}: {text}{leave_note(state.directory, text)}")

@@ -1,0 +1,70 @@
+"""Tells each peer which members this node is connected to, and keeps the peers' reports.
+
+Rules:
+
+1. A node sends a new report (`LinksAre`) to its peers whenever its connections or its leader change. Releases before
+   0.4.0 don't know this message, so they get none.
+2. A peer's report counts only while that peer is connected. So no report outlives the link that it describes by much
+   more than the silence timeout.
+3. The reports explain failures, and find second processes (see `raft.duplicates`). Raft itself doesn't use them.
+"""
+
+from __future__ import annotations
+
+from replidict.protocol.peer_messages import Link, LinksAre
+from replidict.raft.outbox import Outbox
+from replidict.raft.state import Peer, RaftState
+
+
+class Links:
+    """What one node knows about the connections between the members."""
+
+    def __init__(self, state: RaftState, outbox: Outbox) -> None:
+        self._state, self._outbox = state, outbox
+        self.changed = False
+        """Set when the report may differ from the one that a peer was sent."""
+        self._reported_leader: str | None = None
+
+    def on_links_are(self, peer: Peer, message: LinksAre) -> None:
+        """Keep a peer's report."""
+        peer.report, self.changed = message, True
+
+    def tick(self) -> None:
+        """Send this node's report to the peers that don't have it yet (rule 1)."""
+        state = self._state
+        if not self.changed and state.leader == self._reported_leader:
+            return
+        self.changed, self._reported_leader = False, state.leader
+        peers = state.peers.values()
+        report = LinksAre(
+            term=state.term,
+            leader=state.leader,
+            links={peer.address: Link(peer.process, peer.outlived) for peer in peers if peer.connected},
+            refused={peer.address: peer.refused for peer in peers if peer.refused},
+        )
+        for peer in peers:
+            if peer.connected and peer.process.process_id and peer.report_sent != report:
+                if self._outbox.send(peer, report):
+                    peer.report_sent = report
+                else:
+                    self.changed = True
+
+    def down(self) -> dict[str, list[str]]:
+        """Return, for each member, the members to which it is known to have no connection. Thread-safe."""
+        state = self._state
+        peers, members = list(state.peers.values()), sorted(state.members.all)
+        connected = {peer.address: set(report.links) for peer in peers if (report := peer.report) is not None}
+        connected[state.address] = {peer.address for peer in peers if peer.connected}
+
+        def misses(one: str, other: str) -> bool:
+            return one != other and one in connected and other not in connected[one]
+
+        return {one: [other for other in members if misses(one, other) or misses(other, one)] for one in members}
+
+    def unreachable_leader(self) -> str | None:
+        """Return the leader that other members follow, if this node has no connection to it. Thread-safe."""
+        state = self._state
+        peers = list(state.peers.values())
+        missing = {peer.address for peer in peers if not peer.connected}
+        reports = [report for peer in peers if (report := peer.report) is not None and report.term >= state.term]
+        return next((each.leader for each in reports if each.leader in missing & each.links.keys()), None)

@@ -1,0 +1,50 @@
+"""How a process is told that it is a duplicate. It stops for good, so nobody but a member may tell it."""
+
+from __future__ import annotations
+
+import pytest
+
+from replidict.protocol.peer_messages import encode
+from replidict.transport.framing import frame
+from replidict.transport.handshake import Refused
+from tests.support.link import HIGH, LOW, End
+from tests.support.wire import MODES
+from tests.support.wire_nets import addresses, held_back
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("duplicate_calls", [True, False])
+def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
+    """The refused process learns who has refused it, and neither engine is told of a connection."""
+    peers = addresses(2)
+    called, caller = (net.host(address, peers, mode) for address in peers)
+    held_back(called)
+    duplicate, witness = (caller, called) if duplicate_calls else (called, caller)
+    witness.process_refusal = lambda address, process: ("duplicate", "there are two")
+    net.run(lambda: duplicate.duplicate_for)
+    assert (duplicate.duplicate_for, witness.duplicate_for) == ([witness.address], [])
+    assert duplicate.events == witness.events == []
+
+
+@pytest.mark.parametrize("after_hello", [False, True])
+def test_only_who_has_the_secret_can_stop_a_node(certificates, after_hello):
+    """A refusal without the right MAC is an ordinary refusal, for the caller and for the called side."""
+    security = certificates.security("secret")
+    caller, called = End(HIGH, security, called=LOW), End(LOW, security)
+    if after_hello:
+        called.receive(caller.take())
+        caller.receive(called.take())
+    for end in (caller, called):
+        end.receive(frame(encode(Refused("duplicate", "there are two"))))
+        assert end.code == "refused"
+
+
+def test_a_process_is_checked_again_when_its_handshake_ends(net):
+    """Two processes may both be admitted while neither is connected yet. The slower one must not replace the other."""
+    peers = addresses(2)
+    called, caller = (net.host(address, peers) for address in peers)
+    held_back(called)
+    answers = iter([None])
+    called.process_refusal = lambda address, process: next(answers, ("occupied", "another one was faster"))
+    net.run(lambda: len(caller.events) == 2)
+    assert called.events == []

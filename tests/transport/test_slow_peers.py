@@ -1,0 +1,42 @@
+"""Peers that are slow, but not gone."""
+
+from __future__ import annotations
+
+import pytest
+
+from replidict.options import Options
+from replidict.protocol.peer_messages import Propose, TimeoutNow
+from replidict.transport.timeouts import Timeouts
+from tests.support.wire import MODES
+from tests.support.wire_nets import Stranger, closed
+
+PATIENT = Options(election_timeout=1.5)
+
+
+def test_timeouts_grow_with_the_election_timeout_but_never_shrink():
+    """A shorter silence timeout would disconnect idle peers between two pings."""
+    assert Timeouts.of(PATIENT) == Timeouts(connect=3.0, handshake=6.0, silence=6.0)
+    assert Timeouts.of(Options(heartbeat=0.01, election_timeout=0.03)) == Timeouts.of(Options()) == Timeouts()
+
+
+def test_silence_and_handshakes_are_timed_by_the_options(net):
+    """A peer whose disk stalls for longer than the default timeout keeps its connection."""
+    one, two = net.mesh(2, "plain", options=PATIENT)
+    net.hosts.remove(one)
+    with Stranger(two) as stranger:
+        slow = stranger.call()
+        net.pass_time(5.0)
+        assert two.up and not closed(slow)
+        net.run(lambda: not two.up and closed(slow), seconds=2.0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_the_engine_learns_of_a_message_that_is_still_arriving(net, mode):
+    """Parts of a message are reported. Pings are not: a node that has stopped leading sends them, too."""
+    one, two = net.mesh(2, mode)
+    one.send(two, TimeoutNow(1))
+    net.pass_time(1.2)
+    assert (len(two.heard), two.partial) == (1, [])
+    one.send(two, Propose(1, bytes(2_000_000)))
+    net.run(lambda: two.partial)
+    assert (len(two.heard), set(two.partial)) == (1, {one.address})
