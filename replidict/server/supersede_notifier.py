@@ -29,12 +29,11 @@ from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
 from replidict.security import Security
 from replidict.storage import schema
 from replidict.threads import OWN_THREADS, Latch, OwnThread
+from replidict.transport.timeouts import Timeouts
 
 POLL_INTERVAL = 0.4  # time between attempts to connect, as a fraction of the election timeout
 BACKOFF = 5.0, 600.0  # initial and maximum backoff after a node was ignored (rule 2), in seconds
 REQUEST_INTERVAL = 0.5  # seconds between requests to an old member
-CALL_SECONDS = 2.0
-REQUEST_SECONDS = 1.0
 LINES = 5  # the maximum number of log lines per minute, for each address and log level
 TEXT_MAX = 1000  # the maximum length of a member's error message in the log, in characters
 
@@ -47,6 +46,7 @@ class SupersedeNotifier(OwnThread):
         super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {place}")
         self._node, self._security, self._place, self._old = node, security, place, old
         self._stopping = Latch()
+        self._timeouts = Timeouts.of(node.engine.state.options)
         self._last_logged = ""  # the last line logged
         self._log_throttle = LogThrottle(node.engine.address)
 
@@ -62,7 +62,7 @@ class SupersedeNotifier(OwnThread):
             if place in self._node.engine.state.members.all:
                 continue
             try:
-                with Client(place, security=self._security, timeout=CALL_SECONDS) as client:
+                with Client(place, security=self._security, timeout=self._timeouts.handshake) as client:
                     if client.cluster_id in self._old:
                         open_closed_in_child(lambda: client)
                         self._notify(client, self._old[client.cluster_id])
@@ -80,13 +80,13 @@ class SupersedeNotifier(OwnThread):
         doesn't answer."""
         me = self._node.store.identity
 
-        def said(number: int, timeout: float) -> SupersedeRequest:
+        def notice(number: int, timeout: float) -> SupersedeRequest:
             was = old.cluster_id, old.node_id, old.address, old.index
             return SupersedeRequest(number, timeout, *was, me.cluster_id, me.address, old.at)
 
         while not self._stopping.is_set:
             try:
-                client.request(said, DoneAnswer, timeout=REQUEST_SECONDS)
+                client.request(notice, DoneAnswer, timeout=self._timeouts.connect)
                 told = "has come back, and is told that its cluster goes on here: without a leader there, it stops"
                 self._log(logging.WARNING, told)
             except (UnreachableError, NotCommitted, OutcomeUnknown):

@@ -101,6 +101,7 @@ class Host:
         admit: Callable[[str, str], str | None] = lambda address, node_id: None,
         farewell: Callable[[], Message | None] = lambda: None,
         options: Options | None = None,
+        process_id: str = "",
     ) -> None:
         self.address, self.poller = address, poller()
         self.events: list[Event] = []
@@ -123,7 +124,8 @@ class Host:
         self.peer_refused = self.refused.append
         self.wire = TcpTransport(
             self, Node(address), [Node(peer) for peer in peers], poller=self.poller,
-            identity=NodeIdentity("c1", f"id of {address}", address, may_hold_lease), security=security,
+            identity=NodeIdentity("c1", f"id of {address}", address, may_hold_lease, process_id),
+            security=security,
             clock=lambda: net.now, max_frame_bytes=MAX_FRAME, timeouts=Timeouts.of(options or Options()),
         )  # fmt: skip
         self.wire.setOnNodeConnectedCallback(lambda node: self._event("+", node))
