@@ -102,10 +102,23 @@ _INSTEAD_AS_KEY: Final = (
 )
 
 
+LABEL: Final = b"\xc1codec\x00\x01"
+"""The beginning of a value that a program's own codec has encoded (see `custom_codec`). It is followed by a length of
+one byte, a description of the codec with that length, and the codec's bytes. MessagePack never uses the byte 0xC1."""
+
+
+def without_label(data: bytes) -> bytes:
+    """Return the bytes of a stored value as its codec produced them."""
+    start = len(LABEL) + 1
+    return data[start + data[start - 1] :] if data.startswith(LABEL) and len(data) >= start else data
+
+
 class Codec(Protocol):
     """Converts values to bytes and back.
 
-    Every node of a cluster must use the same codec, and its results must depend only on the arguments.
+    Every node of a cluster must use the same codec, and its results must depend only on the arguments. Reading a value
+    that was written with a different codec raises `DecodingError`. To recognize the format, the dict also asks the
+    codec to encode and decode a small value of its own, such as 7. The codec may refuse it with any exception.
 
     Example:
         >>> import json
@@ -187,6 +200,8 @@ def decode(data: bytes, /) -> Any:
         except RecursionError:  # deeply nested lists, or a caller with little stack left
             return fold(data, ValueBuilder(), MAX_DEPTH)
     except (RecursionError, *MALFORMED) as error:
+        if data[: len(LABEL)] == LABEL:
+            raise EncodingError("it was written with a custom codec=, which this process does not have") from None
         raise EncodingError(f"not an encoded value: {type(error).__name__}: {error}") from error
 
 
@@ -374,12 +389,13 @@ _MAY_NAME_A_ZONE: Final = re.compile(rb"(?:[\xd4-\xd8]|\xc7.|\xc8..|\xc9....)[\x
 
 
 def is_portable(data: bytes) -> bool:
-    """Whether every machine can decode these bytes. A machine can't decode a `ZoneInfo` if it lacks that time zone.
+    """Whether every machine can decode these bytes. A machine can't decode a `ZoneInfo` if it lacks that time zone, or
+    a value of a custom codec.
 
     The check is conservative: it only searches for bytes that look like the header of a datetime or time, so it also
     returns False for many portable values.
     """
-    return _MAY_NAME_A_ZONE.search(data) is None
+    return _MAY_NAME_A_ZONE.search(data) is None and not data.startswith(LABEL)
 
 
 def _load_zone(key: str) -> ZoneInfo | None:
@@ -473,7 +489,7 @@ def value_of(decode: Callable[[bytes], Any], key: object, data: bytes) -> Any:
             f"the value of key {brief(key)} can't be decoded on this machine: {why}. Nothing was changed: read "
             "it where it can be decoded, or remove it unread with del or delete",
             key,
-            data,
+            without_label(data),
         ) from error
 
 

@@ -25,6 +25,7 @@ from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes
 from replidict.machine.codec import Codec, FaithfulCodec, encode_key, is_portable
+from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
 from replidict.machine.key_map import Hiding, KeyMap
@@ -62,9 +63,14 @@ class StateMachine(KeyMap):
         self.digested = (0, b"")
         """The last index for which the digest was computed, and the digest."""
         self._codec = codec
+        self._fully_labelled = False
         self._hidden: list[Hashable] = []  # the keys that are hidden from readers, because a `Tick` will remove them
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
+
+    def is_fully_labelled(self) -> bool:
+        """Whether every value of a custom codec has a label, because nothing was written before labels were."""
+        return self._fully_labelled
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
@@ -88,6 +94,7 @@ class StateMachine(KeyMap):
         self.sessions = dict(sorted(outcomes, key=lambda pair: pair[1].used))
         self.kept = dict(kept)
         self.level = _LEVEL.decode(self.kept["level"]) if "level" in self.kept else 1
+        self._fully_labelled = "fully_labelled" in self.kept
         self.coordination.load(self.kept, self.items)
         self.applied_index = index
         self._changes = Changes()
@@ -206,6 +213,10 @@ class StateMachine(KeyMap):
                 f"the cluster has gone on to feature level {level}, and this release of replidict knows {LEVEL}: "
                 "this node has stopped. Upgrade replidict here and open it again; nothing is lost"
             )
+        # A session may have a batch without labels on its way, even though the dict is still empty.
+        if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
+            self._fully_labelled = True
+            self._changes.kept["fully_labelled"] = msgspec.msgpack.encode(True)
         if level > self.level:
             self.level = level
             self._changes.kept["level"] = _LEVEL_BYTES(level)
@@ -302,7 +313,8 @@ class StateMachine(KeyMap):
 
     def _equal(self, left: bytes, right: bytes) -> bool:
         codec = self._codec
-        if not isinstance(codec, FaithfulCodec):
+        # Only release 0.1.0 sent this comparison for a custom codec. A later one comes from a program without a codec.
+        if self.level < LABEL_LEVEL and not isinstance(codec, FaithfulCodec):
             return left == right or bool(codec.decode(left) == codec.decode(right))
         return equal(left, right)
 

@@ -43,7 +43,8 @@ from replidict.errors import (
     raise_copy,
 )
 from replidict.machine import commands as cmd
-from replidict.machine.codec import LARGE, encode_large
+from replidict.machine.codec import LABEL, LARGE, encode_large
+from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
 from replidict.node.interfaces import Consensus, Level
 from replidict.node.statistics import Statistics
@@ -371,7 +372,11 @@ class Proposals:
             timed = timed or write.operation.needs_time()
         kind = cmd.TimedBatch if timed else cmd.Batch
         encode = cmd.encode if size < LARGE else encode_large
-        return encode(kind(self._session, batch.sequence, acknowledged, operations))
+        command = kind(self._session, batch.sequence, acknowledged, operations)
+        data = encode(command)
+        if self._level.current < LABEL_LEVEL and LABEL in data:  # an older member could not read a codec's labels
+            return encode(without_labels(command))
+        return data
 
     def _send(self, batch: _Batch, route: object, now: float) -> bool:
         if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):

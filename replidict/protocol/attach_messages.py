@@ -61,7 +61,7 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     insecure: bool
     options: Options
     own_codec: bool
-    """Whether the program has its own `codec=`, which the node process can't use."""
+    """Whether the program has its own `codec=`, which the node process must ask a program to run."""
 
     @property
     def security(self) -> SecuritySettings:
@@ -150,8 +150,29 @@ class GiveWay(_AttachMessage, frozen=True, tag=9):
     `AttachRefused`."""
 
 
+class OfferCodec(_AttachMessage, frozen=True, tag=10):
+    """The first message of a connection on which a program converts values for a node process (see `codec_relay`). From
+    then on, the node process sends `Convert`, and the program answers `Converted`."""
+
+
+class Convert(_AttachMessage, frozen=True):
+    """A request to convert a value from the program's codec to the built-in one or, with `to_stored`, the reverse."""
+
+    data: bytes
+    to_stored: bool
+    fully_labelled: bool = False
+    """Whether the dict is fully labelled (see `custom_codec`)."""
+
+
+class Converted(_AttachMessage, frozen=True):
+    """The converted value, or the reason why it can't be converted."""
+
+    data: bytes
+    error: str = ""
+
+
 Request = ChangeMembers | GetMembers | MakeBackup
-FromAttached = Attach | Forward | AskIndex | ChangeMembers | GetMembers | MakeBackup | Report | Leave | GiveWay
+FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec
 
 
 class Attached(_AttachMessage, frozen=True, tag=1):
@@ -166,6 +187,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     """Whether the node founded its cluster alone, and no other node has ever been a member."""
     security: SecuritySettings | None = None
     """The security settings with which the node runs. None if the host's release is older than 0.4.0."""
+    wants_codec: bool = False
+    """Whether a program with a custom codec should send `OfferCodec`."""
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
@@ -252,6 +275,8 @@ FromHost = Attached | AttachRefused | StateHeader | Rows | Entries | NodeStatus 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_attached = msgspec.msgpack.Decoder(FromAttached).decode
 decode_from_host = msgspec.msgpack.Decoder(FromHost).decode
+decode_convert = msgspec.msgpack.Decoder(Convert).decode
+decode_converted = msgspec.msgpack.Decoder(Converted).decode
 decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
 
 

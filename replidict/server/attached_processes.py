@@ -41,8 +41,10 @@ from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
 from replidict.operating_system import user_id
+from replidict.options import NO_NETWORK
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import TransferTo
+from replidict.server.codec_relay import RelayedCodec
 from replidict.server.request_handler import NO_THREAD, in_parts
 from replidict.status import Status
 from replidict.storage.large_values import stores_value
@@ -70,9 +72,9 @@ class NodeProcess(logging.Handler):
     """State shared between `AttachedProcesses` and the main thread of a node process (see `node_process`). Also serves
     as that process's logging handler."""
 
-    def __init__(self, settings: msg.NodeSettings) -> None:
+    def __init__(self, settings: msg.NodeSettings, codec: RelayedCodec | None = None) -> None:
         super().__init__()
-        self.settings = settings
+        self.settings, self.codec = settings, codec
         self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
         """Log lines of this process. The longest-attached program receives them and logs them."""
         self.gone: SimpleQueue[tuple[msg.Leave | msg.GiveWay | None, socket.socket]] = SimpleQueue()
@@ -98,7 +100,7 @@ class _Process:
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
-        self.takes_lines = False
+        self.takes_lines = self.offers_codec = False
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
@@ -158,6 +160,9 @@ class AttachedProcesses:
         self._security, self._node_process = security, node_process
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
+        self._relay = None if node_process is None else node_process.codec
+        if self._relay is not None:
+            self._relay.is_fully_labelled = node.machine.is_fully_labelled
         self._processes: dict[int, _Process] = {}
         self._order = count(1)
         self._accept_again = float("inf")
@@ -220,7 +225,7 @@ class AttachedProcesses:
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        if not process.attached and not isinstance(message, msg.Attach | msg.Leave | msg.GiveWay):
+        if not process.attached and not isinstance(message, msg.Attach | msg.Leave | msg.GiveWay | msg.OfferCodec):
             raise WireError("protocol", "it has sent a message before attaching")
         match message:
             case msg.Forward(command):
@@ -237,6 +242,9 @@ class AttachedProcesses:
             case msg.Leave() | msg.GiveWay():
                 process.leaves = message
                 process.connection.end("it has closed its dict")
+            case msg.OfferCodec():
+                process.offers_codec = True
+                process.connection.end("it only converts values")
             case msg.AskIndex(number):
                 self._node.engine.read_index.ask(lambda index: self._send(process, msg.Reply(number, index)))
             case msg.ChangeMembers() | msg.GetMembers() | msg.MakeBackup():
@@ -278,6 +286,7 @@ class AttachedProcesses:
                 settings=None if self._node_process is None else self._node_process.settings,
                 alone=node.is_founder_alone,
                 security=self._security,
+                wants_codec=self._relay is not None and identity.address != NO_NETWORK,
             )
             self._send(process, attached)
             if message.in_use is False:
@@ -376,7 +385,9 @@ class AttachedProcesses:
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
                 if process.leases:
                     self._node.leases.submit_until_applied(cmd.EndLeases(sorted(process.leases)))
-            if self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
+            if process.offers_codec and self._relay is not None:
+                self._relay.add(process.connection.detach())
+            elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
                 self._node_process.gone.put((process.leaves, process.connection.detach()))
             else:
                 process.connection.close()

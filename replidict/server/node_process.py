@@ -29,10 +29,9 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from queue import Empty
-from typing import Any
 
 from replidict.client import Joiner, joiner
-from replidict.errors import ReplidictError, StorageError
+from replidict.errors import ReplidictError
 from replidict.fork_hooks import open_closed_in_child
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.node.arguments import network_of
@@ -41,6 +40,7 @@ from replidict.protocol import attach_messages as msg
 from replidict.security import TLS, Security
 from replidict.server import open_node
 from replidict.server.attached_processes import NodeProcess
+from replidict.server.codec_relay import RelayedCodec
 from replidict.server.open_node import OpenNode
 from replidict.storage.directory import Directory, InUseError, member_of
 from replidict.threads import clock
@@ -306,14 +306,14 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
-    process = NodeProcess(settings)
+    process = NodeProcess(settings, RelayedCodec() if settings.own_codec else None)
     life = _Lifetime(process)
     logger = logging.getLogger("replidict")
     logger.addHandler(process)
     logger.setLevel(logging.DEBUG)
     host = None
     try:
-        host = _open(Directory(path, lock), process, _NoCodec() if settings.own_codec else DEFAULT_CODEC)
+        host = _open(Directory(path, lock), process, process.codec or DEFAULT_CODEC)
         answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
         answer = msg.error_reply(0, error)
@@ -327,19 +327,6 @@ def run(channel: socket.socket, lock: list[int]) -> None:
     if host is not None:
         life.spend(host)
     os._exit(0)  # skip cleanup: programs that are closing their dict are waiting for this process to exit
-
-
-class _NoCodec:
-    """Stands in for the program's codec, which a node needs only to apply log entries written by release 0.1.0."""
-
-    def encode(self, value: object) -> bytes:
-        raise NotImplementedError
-
-    def decode(self, data: bytes) -> Any:
-        raise StorageError(
-            "this process runs the node for programs with a codec= of their own, and does not have that. If the node "
-            "can't start for this reason, open its directory once with share=False and that codec"
-        )
 
 
 class _Lifetime:

@@ -24,9 +24,9 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.fork_hooks import at_end_of_child, before_threads, in_forked_child
+from replidict.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
 from replidict.logging_thread import LogThrottle, LogWriter
-from replidict.machine.codec import Codec
+from replidict.machine.codec import Codec, FaithfulCodec
 from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup
 from replidict.node.calls import rounded
@@ -37,6 +37,7 @@ from replidict.options import NO_NETWORK, Options
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
+from replidict.server.codec_relay import CodecOffer
 from replidict.server.node_process import PAUSE, NodeInProgram, NodeStart, joining, node_command, reap
 from replidict.server.open_node import (
     REVOKE_TIMEOUT,
@@ -164,6 +165,7 @@ class AttachedAdmin:
 #    locks, leases and watches continue.
 # 2. Opening a dict only connects to the node process. The copy and the thread are created on first use, so a program
 #    can open a dict, fork, and use the dict in the children.
+#    The exception is a thread that runs the program's codec for the node's network clients (see `codec_relay`).
 # 3. A forked child makes its own connection and copy. Locks and leases stay with the parent.
 
 
@@ -219,6 +221,7 @@ class SharedNode:
         attribute becomes None."""
         self._starting: NodeStart | None = None
         self._in_program: NodeInProgram | None = None
+        self._codec_offer: CodecOffer | None = None
         self._start_at = float("-inf")
         self._node_pid: int | None = None
         self._waker: Waker | None = None
@@ -305,6 +308,8 @@ class SharedNode:
         """Remember the node process's settings, so that this program can restart that process if it exits.
         `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
         program was given the node's `address=`."""
+        if said.wants_codec and not isinstance(self._codec, FaithfulCodec) and not workers_will_be_forked():
+            self._offer_codec()
         if self._attach_only:
             return
         self._compare_security(said)
@@ -312,6 +317,18 @@ class SharedNode:
             self._settings = said.settings
         elif said.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
             self._settings = None
+
+    def _offer_codec(self) -> None:
+        """Run this program's codec for the node process that has just accepted it."""
+        try:
+            previous, self._codec_offer = self._codec_offer, CodecOffer(self.path, self._codec)
+        except RuntimeError as error:
+            self._log_throttle.log("codec", clock(), f"this program can't run its codec for network clients: {error}")
+            return
+        if previous is not None:
+            previous.stop()
+        if self._closing:  # `close` may have missed the new offer
+            self._codec_offer.stop()
 
     def _compare_security(self, attached: msg.Attached) -> None:
         """Log a warning if the node runs with other security settings than this program has given. This is not an
@@ -483,6 +500,10 @@ class SharedNode:
             starting.close()
         if self._in_program is not None:
             self._in_program.close()
+        if self._codec_offer is not None:
+            self._codec_offer.stop()
+            if can_wait:
+                self._codec_offer.thread.join(LEAVE_WITHIN)
         if can_wait:
             self._log_writer.join()
             self._await_end()

@@ -99,6 +99,11 @@ def ask(sock: socket.socket, body: bytes, seconds: float) -> bytes:
     connection first. Raises `OSError` if the connection fails or the other end is silent for `seconds`."""
     sock.settimeout(seconds)
     sock.sendall(frame(body))
+    return receive(sock)
+
+
+def receive(sock: socket.socket) -> bytes:
+    """Wait for a frame, and return its body, or empty bytes if the other end closes the connection first."""
     size = int.from_bytes(_read(sock, 4), "big")
     answer = _read(sock, size)
     return answer if len(answer) == size else b""
