@@ -24,6 +24,7 @@ What each mode provides:
 from __future__ import annotations
 
 import base64
+import codecs
 import hashlib
 import ipaddress
 import os
@@ -40,6 +41,7 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 from replidict.errors import ReplidictError, SecurityError, brief
 from replidict.logging_thread import Logger
+from replidict.paths import expand_home
 
 logger = Logger(__name__)
 
@@ -99,7 +101,7 @@ class TLS:
         for name in ("cert", "key", "ca"):
             if isinstance(path := getattr(self, name), str | os.PathLike):
                 # the working directory may change before the files are read
-                object.__setattr__(self, name, os.path.abspath(path))
+                object.__setattr__(self, name, os.path.abspath(expand_home(os.fsdecode(path))))
 
 
 _Versions: TypeAlias = list[tuple[int, ...]] | None
@@ -219,13 +221,13 @@ def security_for(
         SecurityError: The node would accept unauthenticated connections from other machines.
         ValueError: Both `tls` and `secret` are given, or the secret is shorter than 8 bytes.
     """
-    places = [(address, split_address(address)[0])]
+    endpoints = [(address, split_address(address)[0])]
     if listen is not None:
-        places.append((listen, split_address(listen, to_listen=True)[0]))
+        endpoints.append((listen, split_address(listen, to_listen=True)[0]))
     if tls is not None and secret is not None:
         raise ValueError("tls= and secret= both protect the network: give one of them, the same on every node")
     if tls is not None:
-        return Security("tls", tls=tls, host=places[0][1])
+        return Security("tls", tls=tls, host=endpoints[0][1])
     if secret is not None:
         raw = secret.encode() if isinstance(secret, str) else secret
         if not isinstance(raw, bytes) or len(raw) < SECRET_MIN_BYTES:
@@ -233,8 +235,10 @@ def security_for(
                 f"secret= must be a str or bytes of at least {SECRET_MIN_BYTES} bytes: make one with "
                 "secrets.token_hex(32)"
             )
+        if (problem := byte_order_mark_in(raw)) is not None:
+            logger.warning("%s", problem)
         return Security("secret", secret=raw)
-    exposed = next((place for place, host in places if not is_loopback(host)), None)
+    exposed = next((endpoint for endpoint, host in endpoints if not is_loopback(host)), None)
     if exposed is None:
         return Security("plain", loopback_only=not insecure)
     if not insecure:
@@ -246,6 +250,21 @@ def security_for(
         )
     logger.warning("%s listens with insecure=True: anyone who reaches it can read and write this dict", exposed)
     return Security("plain")
+
+
+def byte_order_mark_in(secret: str | bytes) -> str | None:
+    """Return an explanation if a secret begins with a byte order mark, which some editors add to a file.
+
+    The mark is not removed, because the other nodes of a running cluster may have read the same file.
+    """
+    raw = secret.encode() if isinstance(secret, str) else secret
+    if not raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return None
+    encoding = "UTF-8" if raw.startswith(codecs.BOM_UTF8) else "UTF-16"
+    return (
+        f"the secret begins with the byte order mark (BOM) of {encoding}, so it differs from the same text without "
+        "one. Unless all nodes have the mark, save the secret's file as UTF-8 without a BOM"
+    )
 
 
 def split_address(address: str, *, to_listen: bool = False) -> tuple[str, int]:

@@ -16,7 +16,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
@@ -67,11 +66,7 @@ class LabelledCodec:
         if type(data) is not bytes:
             raise EncodingError(f"codec= must return bytes, but returned {type(data).__name__}")
         label = self._own_label()
-        if label in _BUILT_IN:
-            with suppress(EncodingError):
-                if DEFAULT_CODEC.encode(value) == data:
-                    return data  # rule 3
-        return label + data
+        return data if label in _BUILT_IN and _is_built_in(value, data) else label + data
 
     def decode(self, data: bytes, /) -> Any:
         """Return the value. Raises `EncodingError` if it was written in another format."""
@@ -94,11 +89,13 @@ class LabelledCodec:
 
     def _make_label(self) -> bytes:
         for number, probe in enumerate(PROBES):
-            with suppress(Exception):  # a codec need not support this type
-                sample = self._codec.encode(probe)
-                # A codec that encrypts has no stable sample, and a later key might not be able to read it.
-                if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == self._codec.encode(probe):
-                    return _label(number, sample)
+            try:
+                sample, again = self._codec.encode(probe), self._codec.encode(probe)
+            except Exception:  # noqa: BLE001 -- a codec need not support this type
+                continue
+            # A codec that encrypts has no stable sample, and a later key might not be able to read it.
+            if type(sample) is bytes and len(sample) <= SAMPLE_MAX and sample == again:
+                return _label(number, sample)
         return _NO_SAMPLE
 
     def _can_read(self, label: bytes, *, built_in: bool = False) -> bool:
@@ -116,6 +113,14 @@ class LabelledCodec:
         if readable and len(self._readable) < _KNOWN_MAX:
             self._readable.add(label)
         return bool(readable)
+
+
+def _is_built_in(value: Any, data: bytes) -> bool:
+    """Whether the built-in codec encodes the value as these bytes (rule 3)."""
+    try:
+        return DEFAULT_CODEC.encode(value) == data
+    except EncodingError:
+        return False
 
 
 def _parts(label: bytes) -> tuple[int, bytes]:
