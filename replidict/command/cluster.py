@@ -16,6 +16,7 @@ from typing import NamedTuple
 import click
 
 from replidict.client import Client, UnreachableError
+from replidict.command.literals import shown, utf8
 from replidict.command.options import (
     Seconds,
     as_json_option,
@@ -26,15 +27,13 @@ from replidict.command.options import (
 )
 from replidict.command.output import (
     Failure,
-    moment,
-    print_facts,
+    print_fields,
     print_json,
     print_result,
     print_table,
     progress,
-    shown,
     size,
-    utf8,
+    timestamp,
 )
 from replidict.errors import ReplidictError
 from replidict.machine.codec import encode, encode_key
@@ -57,7 +56,7 @@ def status(client: Client, as_json: bool) -> None:
         print_json(dataclasses.asdict(found))
         return
     connected = [address if address in found.connected else f"{address} (no connection)" for address in found.peers]
-    print_facts([
+    print_fields([
         ("node", f"{found.address} ({found.node_id})"),
         ("cluster", found.cluster_id),
         ("role", found.role),
@@ -73,7 +72,7 @@ def status(client: Client, as_json: bool) -> None:
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
         ("log", f"{found.log_entries} entries, {size(found.log_bytes)}"),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
-        *([("certificate", f"expires on {moment(found.certificate_ends)}")] if found.certificate_ends else []),
+        *([("certificate", f"expires on {timestamp(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip
 
 
@@ -90,7 +89,10 @@ def _room(count: int) -> str:
 @as_json_option
 @asking
 def members(client: Client, as_json: bool) -> None:
-    """List the members, their progress, and the links between them that are down."""
+    """List the members and their progress.
+
+    Links that are down are listed below the table.
+    """
     found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
     if as_json:
         print_json({"members": [dataclasses.asdict(member) for member in found]})
@@ -185,7 +187,7 @@ def locks(client: Client, as_json: bool) -> None:
         print_json({"locks": [dataclasses.asdict(lock) for lock in found]})
         return
     rows = [
-        (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, moment(lock.since), lock.waiters)
+        (shown(lock.name), shown(lock.holder), shown(lock.info), lock.token, timestamp(lock.since), lock.waiters)
         for lock in found
     ]
     print_table(["lock", "holder", "says", "token", "since", "waiting"], rows)

@@ -17,7 +17,7 @@ from replidict.command.options import PATH, as_json_option, asking, hint_without
 from replidict.command.output import (
     Failure,
     age,
-    print_facts,
+    print_fields,
     print_json,
     print_result,
     print_table,
@@ -84,10 +84,10 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
 def described(command: bytes) -> str:
     """Describe the encoded command of a log entry in words."""
     try:
-        said = cmd.decode(command)
+        decoded = cmd.decode(command)
     except ValueError:
         return "a command unknown to this release: upgrade replidict"
-    match said:
+    match decoded:
         case cmd.NoOp():
             return "a leader begins its term"
         case cmd.OpenSession():
@@ -169,12 +169,17 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
     if as_json:
         print_json(_as_dict(found))
     else:
-        print_facts(_facts(found))
+        print_fields(_fields(found))
         if found.entries:
             click.echo()
             rows = [
-                (kept.index, kept.term, "yes" if kept.index <= found.committed else "unknown", described(kept.command))
-                for kept in found.entries
+                (
+                    entry.index,
+                    entry.term,
+                    "yes" if entry.index <= found.committed else "unknown",
+                    described(entry.command),
+                )
+                for entry in found.entries
             ]
             print_table(["index", "term", "committed", "entry"], rows)
     if found.damage is not None:
@@ -186,18 +191,20 @@ def inspect_node(data: Path, entries: int, as_json: bool) -> None:
 
 
 def _show_backup(found: Snapshot, as_json: bool) -> None:
-    facts: dict[str, object] = {"path": str(found.path)}
+    fields: dict[str, object] = {"path": str(found.path)}
     if (origin := found.origin) is not None:
-        facts |= {"taken_at": origin.taken_at, "address": origin.address, "cluster_id": origin.cluster_id}
-    facts |= {"keys": found.keys, "revision": found.revision, "index": found.index, "size": found.size}
+        fields |= {"taken_at": origin.taken_at, "address": origin.address, "cluster_id": origin.cluster_id}
+    fields |= {"keys": found.keys, "revision": found.revision, "index": found.index, "size": found.size}
     if as_json:
-        print_json(facts)
+        print_json(fields)
     else:
-        print_facts([("backup", facts.pop("path")), *((name.replace("_", " "), fact) for name, fact in facts.items())])
+        print_fields(
+            [("backup", fields.pop("path")), *((name.replace("_", " "), value) for name, value in fields.items())]
+        )
         click.echo("It is intact. `replidict restore` founds a new cluster from it.")
 
 
-def _facts(found: Inspected) -> list[tuple[str, object]]:
+def _fields(found: Inspected) -> list[tuple[str, object]]:
     behind = found.last_index - found.applied.index
     log = f"{found.first_index} to {found.last_index}, the last of term {found.last_term}"
     return [
@@ -254,7 +261,7 @@ def _as_dict(found: Inspected) -> dict[str, object]:
         "removed": found.removed,
         "recovered": was and {name: getattr(was, name) for name in ("cluster_id", "at", "certain", "members")},
         "entries": [
-            {"index": kept.index, "term": kept.term, "entry": described(kept.command)} for kept in found.entries
+            {"index": entry.index, "term": entry.term, "entry": described(entry.command)} for entry in found.entries
         ],
     }
 

@@ -12,23 +12,20 @@ from typing import Any
 import click
 
 from replidict.client import Client, follow
-from replidict.command.options import Seconds, as_json_option, asking, check_sizes, reaching, unknown_if_interrupted
-from replidict.command.output import (
-    Failure,
-    counted,
+from replidict.command.input_limits import check_size, encode_within, longest_entry
+from replidict.command.literals import (
     for_scripts,
     from_input,
     hint_at_literal,
     hint_at_prefix,
-    is_terminal,
     literal_key_option,
-    print_json,
-    print_result,
     printed_option,
     read,
     shown,
     utf8,
 )
+from replidict.command.options import Seconds, as_json_option, asking, reaching, unknown_if_interrupted
+from replidict.command.output import Failure, counted, is_terminal, print_json, print_result
 from replidict.errors import EncodingError, ReplidictError, brief
 from replidict.machine.codec import decode, decode_key, encode, encode_key, value_of
 from replidict.options import MiB
@@ -64,8 +61,8 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
         raise Failure(f"there is no key {key!r}")
     value = value_of(decode, decode_key(name), found.value)
     if as_json:
-        said = {"key": for_scripts(decode_key(name)), "value": for_scripts(value)}
-        print_json(said | {"type": type(value).__name__, "revision": found.revision})
+        result = {"key": for_scripts(decode_key(name)), "value": for_scripts(value)}
+        print_json(result | {"type": type(value).__name__, "revision": found.revision})
     elif raw:
         if not isinstance(value, str | bytes | bytearray):
             raise Failure(f"the value is of type {type(value).__name__}, which has no raw form: leave out --raw")
@@ -109,13 +106,14 @@ def set_value(
     name = encode_key(read(key, literal_key))
     if value is None and sys.stdin is None:
         raise click.UsageError("standard input is closed: give VALUE")
-    given = read(value, literal) if value is not None else from_input(_read_input(), literal)
-    data = encode(given)
+    try:
+        data = _encode_input(connect, literal) if value is None else encode(read(value, literal))
+    except MemoryError as error:
+        raise Failure("not enough memory to read the value. Nothing was stored") from error
     # Connect only now: a node disconnects idle clients, and reading standard input may take a while.
     with connect() as client, unknown_if_interrupted(client):
-        if len(data) > MiB and client.level >= msg.GetLimitsRequest.since:
-            # Ask for the limits first, because a node disconnects a client that far exceeds them.
-            check_sizes(name, data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer))
+        if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
+            check_size("value", data, _limits(client).value_bytes)
 
         def request(id: int, timeout: float) -> msg.Request:
             if ttl is not None:
@@ -124,30 +122,47 @@ def set_value(
                 return msg.ReplaceRequest(id, timeout, name, data, if_revision)
             return (msg.AddRequest if if_absent else msg.SetRequest)(id, timeout, name, data)
 
-        held, said = True, dict[str, int]()
+        held, result = True, dict[str, int]()
         if if_absent or if_revision is not None:
             held = client.request(request, msg.ConditionAnswer).held
         else:
-            said["revision"] = client.request(request, msg.RevisionAnswer).revision
+            result["revision"] = client.request(request, msg.RevisionAnswer).revision
         if as_json:
-            print_json({"done": held, **said})
+            print_json({"done": held, **result})
         if not held:
             raise Failure(f"not stored: {key!r} " + ("exists" if if_absent else f"is not at revision {if_revision}"))
         if value is not None and not literal:
             hint_at_literal(value)
-        if value is None and given == "" and "=" in key:
+        if value is None and data == encode("") and "=" in key:
             click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
 
 
-def _read_input() -> bytes:
-    """Read standard input. Raises `Failure` if it is an empty pipe, because the upstream command has probably
-    failed."""
-    given = sys.stdin.buffer.read()
-    if not given:
+def _limits(client: Client) -> msg.LimitsAnswer:
+    """Return the node's limits or, if it is too old to tell, the highest that a node can have."""
+    if client.level < msg.GetLimitsRequest.since:
+        return msg.LimitsAnswer(0, MiB, 512 * MiB)
+    return client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
+
+
+def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
+    """Read a value from standard input, and encode it. Reading stops once the input is too large for the node.
+
+    Raises `Failure` if the input is an empty pipe, because the upstream command has probably failed.
+    """
+    data = sys.stdin.buffer.read(MiB)
+    if not data:
         with suppress(OSError):  # raised if standard input has no file descriptor
             if stat.S_ISFIFO(os.fstat(sys.stdin.fileno()).st_mode):
                 raise Failure("nothing came through the pipe, and nothing was stored: for an empty string write KEY ''")
-    return given
+    if len(data) < MiB:
+        return encode(from_input(data, literal))
+    with connect() as client:
+        limits = _limits(client)
+    longest = longest_entry(limits) if literal else limits.value_bytes
+    data += sys.stdin.buffer.read(max(longest + 1 - len(data), 0))
+    if len(data) > longest:
+        raise Failure(f"standard input is too large: the node takes {limits.value_bytes:,} bytes for a value")
+    return encode_within(from_input(data, literal), limits.value_bytes)
 
 
 @click.command(context_settings={"ignore_unknown_options": True})
@@ -165,13 +180,13 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
     """
     amount = read(by, True)
     if type(amount) not in (int, float):
-        raise click.UsageError(f"{by} is not a number")
+        raise click.UsageError(f"{brief(by)} is not a number")
     name, data, nothing = encode_key(read(key, literal_key)), encode(amount), encode(0)
-    said = client.request(lambda i, t: msg.IncrementRequest(i, t, name, data, nothing), msg.SumAnswer)
+    result = client.request(lambda i, t: msg.IncrementRequest(i, t, name, data, nothing), msg.SumAnswer)
     if as_json:
-        print_json(_member("value", said.value))
+        print_json(_member("value", result.value))
     else:
-        click.echo(shown(decode(said.value), True))
+        click.echo(shown(decode(result.value), True))
 
 
 def _member(name: str, data: bytes) -> dict[str, object]:
@@ -354,11 +369,11 @@ def watch(
 
 
 def _for_scripts(event: EncodedEvent) -> dict[str, object]:
-    said: dict[str, object] = {"kind": event.kind}
+    result: dict[str, object] = {"kind": event.kind}
     for name, data in (("key", event.key), ("value", event.value), ("previous", event.previous)):
         if data is not None:
-            said |= _member(name, data)
-    return said
+            result |= _member(name, data)
+    return result
 
 
 def _print(revision: int, events: Sequence[EncodedEvent], literal: bool) -> None:

@@ -14,10 +14,11 @@ from typing_extensions import override
 
 from replidict.command.cluster import add, bench, break_lock, locks, members, remove, status, transfer
 from replidict.command.disk import backup, inspect_node, recover, restore
+from replidict.command.export import export
+from replidict.command.import_file import import_file
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
 from replidict.command.options import PATH, Protection, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
-from replidict.command.transfer import export, import_file
 from replidict.errors import ReplidictError
 from replidict.options import Options
 from replidict.security import is_same

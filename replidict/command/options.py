@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
 from replidict.command.output import Failure, require_stdout
-from replidict.errors import EncodingError, OutcomeUnknown, ReplidictError
+from replidict.errors import OutcomeUnknown, ReplidictError
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.security import TLS, Security, is_loopback, member_of, security_for, split_address
@@ -43,13 +43,6 @@ def hint_without_leader(client: Client, what: str) -> None:
     with suppress(ReplidictError):
         if client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader is None:
             click.echo(f"Hint: this node has no leader now, so {what}", err=True)
-
-
-def check_sizes(key: bytes, value: bytes, limits: msg.LimitsAnswer) -> None:
-    """Raise `EncodingError` if an encoded key or value is larger than the node allows."""
-    for what, data, most in (("key", key, limits.key_bytes), ("value", value, limits.value_bytes)):
-        if len(data) > most:
-            raise EncodingError(f"the {what} has {len(data):,} bytes, and the node takes {most:,}")
 
 
 # -- security options -------------------------------------------------------------------------------------------------

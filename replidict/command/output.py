@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import ast
 import datetime as dt
 import errno
 import io
-import json
-import math
 import os
 import re
 import sys
-import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from decimal import Decimal
 from typing import Any, TextIO
-from uuid import UUID
-from zoneinfo import ZoneInfo
 
 import click
 from typing_extensions import Buffer, override
@@ -32,9 +25,8 @@ from replidict.errors import (
     ReplidictError,
     SecurityError,
     StorageError,
-    brief,
 )
-from replidict.machine.codec import Json, literal, to_json
+from replidict.machine.codec import to_json
 
 # -- exit status ------------------------------------------------------------------------------------------------------
 #
@@ -225,11 +217,11 @@ def print_table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
         click.echo("  ".join(cells).rstrip())
 
 
-def print_facts(facts: Sequence[tuple[str, object]]) -> None:
+def print_fields(fields: Sequence[tuple[str, object]]) -> None:
     """Print names and values, one pair on each line."""
-    width = max(len(name) for name, _ in facts)
-    for name, fact in facts:
-        click.echo(f"{name.ljust(width)}  {'-' if fact is None else fact}")
+    width = max(len(name) for name, _ in fields)
+    for name, value in fields:
+        click.echo(f"{name.ljust(width)}  {'-' if value is None else value}")
 
 
 def size(count: int) -> str:
@@ -253,7 +245,7 @@ def age(seconds: float) -> str:
     return f"{max(seconds, 0):.0f} seconds"
 
 
-def moment(seconds: float) -> str:
+def timestamp(seconds: float) -> str:
     """Format a Unix timestamp as human-readable text, in UTC."""
     return dt.datetime.fromtimestamp(seconds, dt.UTC).isoformat(" ", "seconds")
 
@@ -261,174 +253,3 @@ def moment(seconds: float) -> str:
 def shortened(text: str, length: int = 60) -> str:
     """Truncate `text` to at most `length` characters. If anything was cut off, the result ends in "..."."""
     return text if len(text) <= length else text[: length - 3] + "..."
-
-
-# -- literals ---------------------------------------------------------------------------------------------------------
-#
-# Parses keys and values from the command line, and formats them for output.
-#
-# Rules:
-#
-# 1. By default, arguments are text, and text is printed unchanged. Other types are printed as Python literals, such as
-#    b'...'. Text that contains control characters is printed as a literal, too, except in these cases: `get` prints a
-#    value unchanged if the output is not a terminal, or if tabs and newlines are its only control characters. `watch`
-#    prints a value unchanged if the output is not a terminal and tabs are its only control characters.
-# 2. With `--literal`, a given value is parsed as JSON or as a Python literal, and all output consists of Python
-#    literals, so that a str looks different from other types. With `--literal-key`, a given key is parsed in the same
-#    way. Printed literals are valid input: `get --literal | set --literal` copies a value.
-# 3. A value from standard input is text if it is UTF-8 and bytes otherwise, as over HTTP. With `--literal` it is parsed
-#    as a literal, too.
-
-
-def utf8(text: str) -> str:
-    """Decode an argument as UTF-8, whatever the locale. This function can be the `type` of a click parameter."""
-    try:
-        return os.fsencode(text).decode()
-    except UnicodeError:
-        raise click.BadParameter(f"{text!a} is not UTF-8: give it as a Python literal with escapes") from None
-
-
-literal_key_option = click.option("-k", "--literal-key", is_flag=True, help="KEY is JSON or a Python literal.")
-printed_option = click.option("-l", "--literal", is_flag=True, help="Print text as Python literals, too.")
-
-
-def read(text: str, literal: bool, where: str = "") -> Any:
-    """Return the key or value that was given as `text`. If `literal` is true, the text is parsed as JSON or as a Python
-    literal; otherwise it is returned as it is.
-
-    Raises `click.UsageError` if the text can't be parsed. The error message names `where` as the source of the text, or
-    quotes the text if `where` is empty.
-    """
-    if not literal:
-        return text
-    try:
-        return _literal_of(text)
-    except ValueError:
-        raise click.UsageError(
-            f"{where or text} is neither JSON nor a Python literal: a str needs its own quotes"
-        ) from None
-
-
-def _literal_of(text: str) -> Any:
-    with ints_of_any_size():
-        try:
-            return json.loads(text, object_pairs_hook=_unique, parse_float=_finite)
-        except (ValueError, RecursionError):
-            pass
-        try:
-            return _evaluated(ast.parse(text.strip(), mode="eval").body)
-        except click.UsageError:
-            raise
-        except Exception as error:  # the constructors raise errors of many types, such as AttributeError for UUID(5)
-            raise ValueError(text) from error
-
-
-def _unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        raise click.UsageError(f"a key occurs twice in {brief(found)}, or two keys are equal")
-    return found
-
-
-def _finite(text: str) -> float:
-    number = float(text)
-    if math.isinf(number):
-        raise click.UsageError(f"{text} is too large for a float")
-    return number
-
-
-_CONSTRUCTORS: dict[str, Callable[..., Any]] = {
-    **{kind.__name__: kind for kind in (set, frozenset, bytearray, Decimal, UUID)},
-    **{f"datetime.{kind.__name__}": kind for kind in (dt.datetime, dt.date, dt.time, dt.timedelta, dt.timezone)},
-    "zoneinfo.ZoneInfo": ZoneInfo,
-}
-_CONSTANTS = {"nan": math.nan, "inf": math.inf, "datetime.timezone.utc": dt.UTC}
-"""Names that may appear in the `repr` of stored values, in addition to Python literals."""
-
-
-def _evaluated(node: ast.expr) -> Any:
-    """Like `ast.literal_eval`, but for all types that a dict can store. Also raises whatever the constructors of these
-    types raise."""
-    match node:
-        case ast.Tuple():
-            return tuple(map(_evaluated, node.elts))
-        case ast.List():
-            return list(map(_evaluated, node.elts))
-        case ast.Set():
-            return set(map(_evaluated, node.elts))
-        case ast.Dict() if None not in node.keys:
-            return _unique(
-                [(_evaluated(key), _evaluated(value)) for key, value in zip(node.keys, node.values, strict=True) if key]
-            )
-        case ast.Name() | ast.Attribute():
-            return _CONSTANTS[ast.unparse(node)]
-        case ast.UnaryOp(op=ast.USub(), operand=ast.Name()):
-            return -_evaluated(node.operand)
-        case ast.Call():
-            named = {each.arg or "": _evaluated(each.value) for each in node.keywords}
-            return _CONSTRUCTORS[ast.unparse(node.func)](*map(_evaluated, node.args), **named)
-        case ast.Constant(value=float() as number) if math.isinf(number):
-            return _finite(ast.unparse(node))
-        case _:
-            return ast.literal_eval(node)
-
-
-@contextmanager
-def ints_of_any_size() -> Iterator[None]:
-    """A context manager that disables Python's digit limit for conversions between int and str."""
-    limit = sys.get_int_max_str_digits()
-    sys.set_int_max_str_digits(0)
-    try:
-        yield
-    finally:
-        sys.set_int_max_str_digits(limit)
-
-
-def hint_at_literal(text: str) -> None:
-    """Print a hint on standard error if a value was stored as text but looks like a literal of another type."""
-    try:
-        kind = type(_literal_of(text)).__name__
-    except (ValueError, click.UsageError):
-        return
-    click.echo(f"Hint: {brief(text)} was stored as a str; with --literal, it would be of type {kind}.", err=True)
-
-
-def hint_at_prefix(text: str | None, instead: str) -> None:
-    """Print a hint on standard error if a key or prefix ends in `*`, because patterns are not supported."""
-    if text is not None and text.endswith("*"):
-        click.echo(f"Hint: {brief(text)} is not a pattern: for all keys with this prefix, give {instead}", err=True)
-
-
-def from_input(data: bytes, literal: bool) -> Any:
-    """Convert data from standard input to a value (rule 3). Raises `click.UsageError` if `literal` is true and the data
-    is not a valid literal."""
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        if literal:
-            raise click.UsageError("standard input is not UTF-8, so not a literal: leave out --literal") from None
-        return data
-    return read(text, literal, "standard input")
-
-
-def shown(value: Any, as_literal: bool = False, but: str | None = "") -> str:
-    """Format a key or value as human-readable text (rules 1 and 2).
-
-    Control characters are escaped, because they could confuse a terminal or a line-based program. `but` lists the
-    exceptions; None allows them all.
-    """
-    if type(value) is str and not as_literal:
-        odd = but is not None and any(unicodedata.category(each) == "Cc" and each not in but for each in value)
-        with suppress(UnicodeEncodeError):  # raised if the text has lone surrogates, which can't be printed
-            value.encode()
-            if not odd:
-                return value
-    return literal(value)
-
-
-def for_scripts(value: Any) -> Json:
-    """Return a key or value as JSON. Raises `Failure` if that is impossible."""
-    try:
-        return Json(to_json(value))
-    except (TypeError, ValueError, RecursionError, NotImplementedError) as error:
-        raise Failure(f"JSON can't represent {brief(value)}: {error}; leave out --json") from None

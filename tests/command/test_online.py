@@ -31,9 +31,10 @@ from replidict import Options, ReplicatedDict, SecurityError
 from replidict.client import Client, UnreachableError
 from replidict.command import cluster as bench
 from replidict.command import disk
+from replidict.command.literals import for_scripts, from_input, hint_at_literal, read, shown
 from replidict.command.main import main
 from replidict.command.options import reaching
-from replidict.command.output import Failure, for_scripts, from_input, hint_at_literal, read, shown
+from replidict.command.output import Failure
 from replidict.machine.codec import literal
 from replidict.node.backups import ROOM
 from replidict.options import MiB

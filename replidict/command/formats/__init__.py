@@ -1,0 +1,1 @@
+"""The file formats that `import` reads. `detection` chooses among them."""

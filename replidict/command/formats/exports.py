@@ -1,0 +1,94 @@
+"""The format of `replidict export`: JSON Lines, with one entry on each line.
+
+An export is read line by line, because it may be large. It must end with the line `END`, so that truncation is
+detected, even if another export follows in the same file.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from replidict.command.formats.source import FileEntry, InvalidFile
+from replidict.command.formats.strict import exact_float, unique_members
+from replidict.command.formats.tagged import from_tagged, to_tagged
+from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
+from replidict.errors import EncodingError, brief
+from replidict.machine.codec import decode
+from replidict.protocol import client_messages as msg
+
+MARK = "replidict_export"
+BEGIN, END = {MARK: 1}, {MARK: "end"}
+"""The first and the last line of an export."""
+
+_parser = json.JSONDecoder(object_pairs_hook=lambda pairs: from_tagged(unique_members(pairs)), parse_float=exact_float)
+_write_json = json.JSONEncoder(allow_nan=False).encode
+
+
+def line_of(entry: msg.EncodedEntry) -> str:
+    """Return this entry as a line of an export."""
+    try:
+        key, value = (to_tagged(decode(data)) for data in (entry.key, entry.value or b""))
+    except EncodingError:  # this machine lacks a time zone, or a later release wrote the value
+        key, value = ({"$msgpack": b64encode(data or b"").decode()} for data in (entry.key, entry.value))
+    line = {"key": key, "value": value}
+    return _write_json(line if entry.ttl is None else line | {"ttl": entry.ttl}) + "\n"
+
+
+def from_line(line: str) -> Any:
+    """Return the content of one line of an export. Raises `ValueError` if the line is invalid."""
+    try:
+        return _parser.decode(line)
+    except json.JSONDecodeError as error:
+        # str(error) would add a wrong line number.
+        raise ValueError("it is cut off" if is_cut_off(error) else error.msg) from error
+    except RecursionError:
+        raise ValueError(TOO_DEEP) from None
+    except ValueError as error:
+        if has_too_many_digits(error):
+            raise ValueError(TOO_MANY_DIGITS) from error
+        raise
+
+
+def is_export(beginning: str) -> bool:
+    """Whether a file that begins with this text is an export."""
+    first = beginning.lstrip().partition("\n")[0]
+    with suppress(ValueError):
+        return MARK in first and from_line(first) == BEGIN
+    return False
+
+
+def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
+    """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
+    last: Any = END
+    number = 0
+    for number, line in lines:
+        line = line.removeprefix("\ufeff").strip()  # exports that were joined may each have a byte order mark
+        if not line:
+            continue
+        try:
+            before, last = last, from_line(line)
+            if type(last) is not dict:
+                raise ValueError("it is not a JSON object")
+            if last == BEGIN and before != END:
+                raise InvalidFile("the end of the export before this line is missing. Export it again", number)
+            if last in (BEGIN, END):  # a file may contain several exports in a row
+                continue
+            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl"}:
+                raise ValueError("an entry must have a key and a value, and may have a ttl")
+            ttl = last.get("ttl")
+            if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
+                raise ValueError("ttl must be a number of seconds above 0")
+        except ValueError as error:
+            raise InvalidFile(f"{error}: {brief(line)}", number) from error
+        # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
+        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)))
+    if last != END:
+        raise InvalidFile(
+            f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number
+        )

@@ -1,0 +1,180 @@
+"""The command `import`. It reads and checks the whole file before it writes the first key."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import closing, suppress
+from typing import IO
+
+import click
+
+from replidict.client import Client
+from replidict.command.formats.detection import FORMATS, read_entries
+from replidict.command.formats.json_files import duplicate_key
+from replidict.command.formats.source import FileEntry, InvalidFile
+from replidict.command.input_limits import check_size, encode_within, long_ints
+from replidict.command.literals import utf8
+from replidict.command.options import as_json_option, reaching, unknown_if_interrupted
+from replidict.command.output import (
+    Failure,
+    counted,
+    print_result,
+    progress,
+)
+from replidict.errors import DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
+from replidict.machine.codec import decode, encode_key
+from replidict.machine.equality import place
+from replidict.machine.queues import is_numbered
+from replidict.protocol import client_messages as msg
+
+ROWS = 1000
+"""How many entries to check between two updates of the progress bar."""
+BATCH = 2000
+BATCH_BYTES = 256 * 1024
+"""The maximum number of entries, and of bytes, in one command. Larger commands would delay other clients' writes."""
+
+
+class Checked:
+    """Entries that are ready to be written, in order. If there are many, they spill to a temporary file."""
+
+    def __init__(self) -> None:
+        # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
+        self._db = sqlite3.connect("", isolation_level=None)
+        self._db.execute("PRAGMA journal_mode = OFF")
+        self._db.execute("CREATE TABLE entry(line INTEGER, hash INTEGER, key BLOB, value BLOB, ttl REAL, numbered)")
+        self.count = 0
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        self._db.close()
+
+    def add(self, entries: Iterator[FileEntry], prefix: str, limits: msg.LimitsAnswer) -> Iterator[None]:
+        """Add all entries, prepending `prefix` to their keys. Yields periodically, so that the caller can show
+        progress. Raises `InvalidFile`."""
+        self._db.execute("BEGIN")
+        for entry in entries:
+            key, value = _encoded(entry, prefix, limits)
+            canonical_key = place(key)
+            row = (entry.line, hash(canonical_key), key, value, entry.ttl, is_numbered(canonical_key))
+            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?)", row)
+            self.count += 1
+            if self.count % ROWS == 0:
+                yield
+        self._db.execute("COMMIT")
+        self._refuse_repeated()
+
+    def _refuse_repeated(self) -> None:
+        """Raise `InvalidFile` if a key occurs twice."""
+        repeated = "SELECT hash FROM entry GROUP BY hash HAVING count(*) > 1"
+        first: dict[Hashable, int | None] = {}
+        for line, key in self._db.execute(f"SELECT line, key FROM entry WHERE hash IN ({repeated}) ORDER BY rowid"):
+            canonical_key = place(key)
+            if canonical_key in first:
+                raise duplicate_key(decode(key), line, first[canonical_key])
+            first[canonical_key] = line
+
+    def batches(self, *, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
+        """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong
+        to a stream or a queue."""
+        where = "WHERE numbered" if numbered else ""
+        batch: list[msg.EncodedEntry] = []
+        size = 0
+        for row in self._db.execute(f"SELECT key, value, ttl FROM entry {where} ORDER BY rowid"):
+            entry = msg.EncodedEntry(*row)
+            length = len(entry.key) + len(entry.value or b"")
+            if batch and (len(batch) == BATCH or size + length > BATCH_BYTES):
+                yield batch
+                batch, size = [], 0
+            batch.append(entry)
+            size += length
+        if batch:
+            yield batch
+
+
+def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[bytes, bytes]:
+    """Encode a key and its value. Raises `InvalidFile` if the node could not store them."""
+    if prefix and type(entry.key) is not str:
+        raise InvalidFile(f"the key {brief(entry.key)} is not a str, so it can't have a prefix", entry.line)
+    key = prefix + entry.key if prefix else entry.key
+    try:
+        return check_size("key", encode_key(key), limits.key_bytes), encode_within(entry.value, limits.value_bytes)
+    except EncodingError as error:
+        raise InvalidFile(f"{brief(key)}: {error}", entry.line) from error
+
+
+@click.command("import")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
+@click.option(
+    "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",
+    help="json, toml, env, etcd or consul.  [default: detect]",
+)  # fmt: skip
+@as_json_option
+@reaching
+def import_file(connect: Callable[[], Client], file: str, prefix: str, file_format: str | None, as_json: bool) -> None:
+    """Import an export, a settings file, or keys from etcd or Consul.
+
+    FILE may be - for standard input. Nothing is written until the whole file has been
+    checked. Existing keys are overwritten, except jobs and stream entries.
+    """
+    name = "standard input" if file == "-" else printable(click.format_filename(file), 4096)
+    if file == "-" and sys.stdin is None:
+        raise click.UsageError("standard input is closed: give a file")
+    with connect() as client:
+        limits = client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
+    with closing(Checked()) as checked:
+        try:
+            with click.open_file(file, "rb") as opened, long_ints():
+                _check(opened, read_entries(opened, limits, file, file_format), checked, prefix, limits)
+        except MemoryError as error:
+            raise Failure(f"{name}: not enough memory to read it: split it. Nothing was changed") from error
+        except InvalidFile as error:
+            raise Failure(f"{name}: {error}. Nothing was changed") from error
+        except sqlite3.Error as error:
+            raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
+        with connect() as client, unknown_if_interrupted(client):
+            for data in map(msg.encode_entries, checked.batches(numbered=True)):
+                client.request(lambda i, t: msg.CheckEntriesRequest(i, t, data), msg.DoneAnswer)  # noqa: B023
+            revision = _write(client, checked)
+            result: dict[str, object] = {"keys": checked.count, "revision": revision}
+            print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")
+
+
+def _check(
+    file: IO[bytes], entries: Iterator[FileEntry], checked: Checked, prefix: str, limits: msg.LimitsAnswer
+) -> None:
+    """Check the entries of a file, and add them to `checked`. Raises `InvalidFile` if something is wrong with the
+    file, or `sqlite3.Error` if the entries can't be stored in a temporary file."""
+    size = 0
+    with suppress(OSError):  # raised if the stream has no file descriptor
+        size = os.fstat(file.fileno()).st_size  # 0 for a pipe
+    with progress("Checking", hidden=not size) as show:
+        for _ in checked.add(entries, prefix, limits):
+            if size:
+                show(file.tell() / size)
+
+
+def _write(client: Client, checked: Checked) -> int:
+    """Write all entries, and return the revision of the last write. If a write fails, the error says how many entries
+    were written before it."""
+    revision = written = 0
+    try:
+        with progress("Writing") as show:
+            for batch in checked.batches():
+                data = msg.encode_entries(batch)
+                revision = client.request(lambda i, t: msg.SetManyRequest(i, t, data), msg.RevisionAnswer).revision  # noqa: B023
+                written += len(batch)
+                show(written / checked.count)
+    except (ReplidictError, KeyboardInterrupt) as error:
+        unsure = isinstance(error, OutcomeUnknown) or (isinstance(error, KeyboardInterrupt) and client.wrote)
+        if not written and not unsure:
+            raise
+        kind = DiskFull if isinstance(error, DiskFull) else OutcomeUnknown
+        raise kind(
+            f"{written:,} of {checked.count:,} keys are written, and {'perhaps some' if unsure else 'none'} of "
+            f"the others: {str(error) or 'interrupted'}. It is safe to import the file again"
+        ) from error
+    return revision
