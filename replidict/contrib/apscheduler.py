@@ -8,7 +8,7 @@ the scheduler call any function, because a job contains the name of its function
 Rules:
 
 1. A scheduler runs jobs only while it can reach a majority of the cluster. If `leader` is given, the scheduler must
-   also be the elected leader.
+   also be the elected leader. It is a candidate only while it is running, not while it is paused.
 2. After running a job, a scheduler changes only the job's next run time, and only if no other process has changed it in
    the meantime.
 3. If the scheduler runs a job but can't store its next run time, it runs no more jobs until that write succeeds.
@@ -16,6 +16,8 @@ Rules:
    `jobstore_retry_interval`. An error from any other method would kill the thread.
 5. A job that can't be restored in this process, for example because a module is missing, is kept for other schedulers.
    This scheduler tries to restore it again every minute.
+6. Reads include every write that has completed in any process. APScheduler modifies a job by reading it and writing it
+   back, so a stale read would undo another process's change.
 """
 
 from __future__ import annotations
@@ -27,8 +29,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
+from apscheduler.events import EVENT_SCHEDULER_PAUSED, EVENT_SCHEDULER_RESUMED, EVENT_SCHEDULER_STARTED
 from apscheduler.job import Job
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
+from apscheduler.schedulers.base import STATE_RUNNING
 from apscheduler.triggers.base import BaseTrigger
 from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
 from apscheduler.triggers.combining import AndTrigger, OrTrigger
@@ -50,6 +54,7 @@ from replidict import (
     Transaction,
     Watch,
 )
+from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
@@ -68,6 +73,9 @@ RETRY = dt.timedelta(seconds=2)
 RETRY_LOST = dt.timedelta(minutes=1)
 """The maximum delay before the scheduler retries a job that can't be restored (rule 5)."""
 
+SHUTDOWN_POLL = 1.0
+"""How often the leader checks whether its scheduler is shutting down, in seconds."""
+
 Stored: TypeAlias = dict[str, Any]
 """A stored job. `next_run_time` is None if the job is paused. The rest of the job's state is stored as plain values
 under `job`, or as a pickle under `pickle`."""
@@ -84,8 +92,8 @@ class ReplidictJobStore(BaseJobStore):
         prefix: The prefix of the keys. Each job store in the same dict needs a different one.
         pickle: Whether to pickle jobs. This is needed to store jobs that can't be stored as plain values, and to read
             jobs that were stored as pickles.
-        leader: A name for `run_as_leader`: the schedulers elect a leader, and only the leader runs jobs. With None,
-            there is no election, so you must not run more than one scheduler.
+        leader: A name for `run_as_leader`: the schedulers elect a leader, and only the leader runs jobs. A paused
+            scheduler never leads. With None, there is no election, so you must not run more than one scheduler.
         ttl: Seconds after which another scheduler takes over if the leader has died, as for `run_as_leader`.
         arguments: The arguments of `ReplicatedDict`, including `path`.
 
@@ -124,6 +132,8 @@ class ReplidictJobStore(BaseJobStore):
         self._watch: Watch[str, Any] | None = None
         self._watching: threading.Thread | None = None
         self._leadership: Leadership | None = None
+        self._in_use = False
+        """Whether a scheduler has started this store with a `leader`, and has not shut it down."""
         self._due: dict[str, tuple[Job, dt.datetime]] = {}
         """The due jobs that the scheduler is currently submitting. Maps the id of each job to the job and the time at
         which it was due. The scheduler's lock protects this dict."""
@@ -149,16 +159,36 @@ class ReplidictJobStore(BaseJobStore):
         self._watching.daemon = True
         self._watching.start()
         if self._leader is not None:
-            self._leadership = self._d.run_as_leader(self._leader, self._lead, ttl=self._ttl, info=alias)
+            # Check the arguments now, because APScheduler only logs the errors of a listener.
+            self._d.lock(self._leader, ttl=self._ttl, info=alias)
+            changes = EVENT_SCHEDULER_STARTED | EVENT_SCHEDULER_PAUSED | EVENT_SCHEDULER_RESUMED
+            scheduler.add_listener(self._follow_scheduler, changes)
+            self._in_use = True
+            self._follow_scheduler()
+
+    def _follow_scheduler(self, event: object = None) -> None:
+        """Become a candidate if the scheduler is running, and otherwise give up the leadership (rule 1)."""
+        # The scheduler holds this lock from finding a due job until it has stored the job's next run time. If another
+        # scheduler took over in between, it would run the job again.
+        with self._scheduler._jobstores_lock:
+            if self._in_use and self._leader is not None and self._scheduler.state == STATE_RUNNING:
+                if self._leadership is None:
+                    info = self._alias or ""
+                    self._leadership = self._d.run_as_leader(self._leader, self._lead, ttl=self._ttl, info=info)
+            elif self._leadership is not None:
+                self._leadership.stop()
+                self._leadership = None
 
     @override
     def shutdown(self) -> None:
-        if self._leadership is not None:
-            self._leadership.stop()
+        if self._in_use:
+            self._in_use = False
+            self._scheduler.remove_listener(self._follow_scheduler)
+            self._follow_scheduler()
         while self._watch is not None and self._watching is not None and self._watching.is_alive():
             self._watch.close()
             self._watching.join(1.0)  # then close again, because the thread may just have opened another watch
-        self._leadership = self._watch = self._watching = None
+        self._watch = self._watching = None
         if self._arguments:
             self._d.close()
             self._open = False
@@ -184,16 +214,22 @@ class ReplidictJobStore(BaseJobStore):
 
     def _lead(self, held: Held) -> None:
         self._wake()
-        held.lost.wait()
+        # A scheduler that shuts down waits for its running jobs before it tells its stores. Don't keep the other
+        # schedulers waiting that long.
+        while not held.lost.wait(SHUTDOWN_POLL):
+            if not self._scheduler.running and not self._due:
+                return
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
     @override
     def lookup_job(self, job_id: str) -> Job | None:
-        stored = self._d.get(self._prefix + job_id)
+        self._d.barrier()  # rule 6
+        key = self._key(job_id)
+        stored = self._d.get(key)
         if stored is None:
             return None
-        job = self._restored(self._prefix + job_id, stored)
+        job = self._restored(key, stored)
         self._looked_up = job, job.trigger, job.next_run_time
         return job
 
@@ -214,6 +250,7 @@ class ReplidictJobStore(BaseJobStore):
         if not self._leads():
             return None
         try:
+            self._d.barrier()  # rule 6
             at = next((job.next_run_time for job in self._jobs()), None)
         except ReplidictError:  # rule 4: `get_due_jobs` will raise it
             return dt.datetime.now(dt.UTC) + RETRY
@@ -222,7 +259,11 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def get_all_jobs(self) -> list[Job]:
+        self._d.barrier()  # rule 6
         return list(self._jobs())
+
+    def _key(self, job_id: str) -> str:
+        return fitted(self._d, self._prefix, f"{job_id}")
 
     def _leads(self) -> bool:
         """Whether this scheduler may run jobs."""
@@ -285,7 +326,7 @@ class ReplidictJobStore(BaseJobStore):
     @override
     def add_job(self, job: Job) -> None:
         with _refusing(job, self._pickle):
-            if not self._d.add(self._prefix + job.id, self._stored(job)):
+            if not self._d.add(self._key(job.id), self._stored(job)):
                 raise ConflictingIdError(job.id)
 
     @override
@@ -294,7 +335,7 @@ class ReplidictJobStore(BaseJobStore):
         if running is job and due is not None:
             self._has_run(job.id, due, job.next_run_time)
             return
-        key = self._prefix + job.id
+        key = self._key(job.id)
         # APScheduler updates a job right after looking it up. If the update leaves the schedule unchanged, keep the
         # stored next run time, because a scheduler may have run the job in the meantime.
         same_time = self._looked_up == (job, job.trigger, job.next_run_time)
@@ -313,7 +354,7 @@ class ReplidictJobStore(BaseJobStore):
         _, due = self._due.pop(job_id, (None, None))
         if due is not None:
             self._has_run(job_id, due, None)
-        elif not self._d.delete(self._prefix + job_id):
+        elif not self._d.delete(self._key(job_id)):
             raise JobLookupError(job_id)
 
     @override
@@ -337,7 +378,7 @@ class ReplidictJobStore(BaseJobStore):
 
     def _advance(self, job_id: str, due: dt.datetime, then: dt.datetime | None) -> None:
         """Change a job's next run time from `due` to `then`, or remove the job if `then` is None (rule 2)."""
-        key = self._prefix + job_id
+        key = self._key(job_id)
 
         def advance(t: Transaction[str, Any]) -> None:
             stored = t.get(key)

@@ -3,7 +3,7 @@
 Rules:
 
 1. Reads include every write that has completed on any machine, because a user's next request may be handled by a
-   different machine.
+   different machine. `linearizable=False` turns this off.
 2. Each serializer has its own key prefix, so a value that was stored without pickle is never unpickled.
 """
 
@@ -18,7 +18,9 @@ from cachelib.serializers import BaseSerializer, RedisSerializer
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.contrib.opened import ErrorsWithoutKeys, opener
+from replidict.contrib.entries import TimedEntries, ttl_of
+from replidict.contrib.keys import fitted
+from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
 
 
 class ReplidictCache(BaseCache):
@@ -31,6 +33,8 @@ class ReplidictCache(BaseCache):
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
         pickle: Whether to pickle all values except ints. If so, anyone who can write to the cluster can run code in
             this process.
+        linearizable: Whether a read sees every write that has returned in any process. With False, reads use this
+            process's copy: they are faster and need no majority, but may return stale data.
         default_timeout: Seconds until a key expires if the call gives no timeout. With 0, keys don't expire.
         ignore_delete_many_errors: Has no effect: `delete_many` removes all keys, or raises the dict's error.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
@@ -54,11 +58,13 @@ class ReplidictCache(BaseCache):
         path: str | os.PathLike[str] | None = None,
         prefix: str = "cachelib/",
         pickle: bool = False,
+        linearizable: bool = True,
         default_timeout: int | timedelta = 300,
         ignore_delete_many_errors: bool = True,
         **arguments: Any,
     ) -> None:
         super().__init__(default_timeout, ignore_delete_many_errors)
+        self._linearizable = linearizable_of(linearizable)
         self._open = opener(d, path, prefix, arguments)
         self._prefix = prefix
         if pickle:
@@ -66,12 +72,24 @@ class ReplidictCache(BaseCache):
 
     def _key(self, key: str) -> str:
         """Convert a cache key to the key that is used in the dict (rule 2)."""
-        return f"{self._prefix}{'plain' if self.serializer is None else type(self.serializer).__name__}/{key}"
+        kind = "plain" if self.serializer is None else type(self.serializer).__name__
+        return fitted(self._open(), f"{self._prefix}{kind}/", f"{key}")
 
-    def _ttl(self, timeout: int | timedelta | None) -> int | None:
-        return self._normalize_timeout(timeout) or None
+    def _ttl(self, timeout: int | timedelta | None) -> float | None:
+        """Convert a timeout. In cachelib, 0 means never, and a negative timeout has already expired."""
+        return ttl_of(self._normalize_timeout(timeout) or None)
+
+    @property
+    def _entries(self) -> TimedEntries:
+        return TimedEntries(self._open())
 
     # -- reading ------------------------------------------------------------------------------------------------------
+
+    def _for_reading(self) -> TimedEntries:
+        """Return the entries, once this process's copy is up to date (rule 1)."""
+        if self._linearizable:
+            self._open().barrier()
+        return self._entries
 
     @override
     def get(self, key: str) -> Any:
@@ -79,17 +97,16 @@ class ReplidictCache(BaseCache):
 
     @override
     def get_many(self, *keys: str) -> list[Any]:
-        self._open().barrier()  # rule 1
+        entries = self._for_reading()
         with self._refusing():
-            return [self._value(self._key(key)) for key in keys]
+            return [self._value(entries.get(self._key(key))) for key in keys]
 
     @override
     def has(self, key: str) -> bool:
-        self._open().barrier()
-        return self._key(key) in self._open()
+        entries = self._for_reading()
+        return self._key(key) in entries
 
-    def _value(self, key: str) -> Any:
-        stored = self._open().get(key)
+    def _value(self, stored: Any) -> Any:
         if self.serializer is None or stored is None or type(stored) is int:
             return stored
         return self.serializer.loads(stored)
@@ -104,13 +121,13 @@ class ReplidictCache(BaseCache):
     def set_many(self, mapping: dict[str, Any], timeout: int | timedelta | None = None) -> list[Any]:
         with self._refusing():
             pairs = {self._key(key): self._stored(value) for key, value in mapping.items()}
-            self._open().set_many(pairs, ttl=self._ttl(timeout))
+            self._entries.set_many(pairs, self._ttl(timeout))
         return list(mapping)
 
     @override
     def add(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
         with self._refusing():
-            return self._open().add(self._key(key), self._stored(value), ttl=self._ttl(timeout))
+            return self._entries.add(self._key(key), self._stored(value), self._ttl(timeout))
 
     def _stored(self, value: Any) -> Any:
         if self.serializer is None or type(value) is int:
@@ -126,7 +143,7 @@ class ReplidictCache(BaseCache):
     @override
     def inc(self, key: str, delta: int = 1) -> int:
         """Add `delta` to a number, exactly once. An existing key keeps its timeout. A new key gets the default one."""
-        return self._open().increment(self._key(key), delta, ttl=self._ttl(None))  # type: ignore[return-value]
+        return self._entries.increment(self._key(key), delta, self._ttl(None))  # type: ignore[no-any-return]
 
     @override
     def dec(self, key: str, delta: int = 1) -> int:
@@ -136,17 +153,15 @@ class ReplidictCache(BaseCache):
 
     @override
     def delete(self, key: str) -> bool:
-        return self._open().delete(self._key(key))
+        return self._entries.delete(self._key(key))
 
     @override
     def delete_many(self, *keys: str) -> list[Any]:
-        self._open().delete_many([self._key(key) for key in keys])
+        self._entries.delete_many([self._key(key) for key in keys])
         return list(keys)
 
     @override
     def clear(self) -> bool:
         """Remove all keys with this cache's prefix, whatever serializer they were stored with."""
-        d = self._open()
-        d.barrier()
-        d.delete_many([key for key in d if isinstance(key, str) and key.startswith(self._prefix)])
+        self._entries.clear(self._prefix)
         return True

@@ -10,11 +10,12 @@ Rules:
 1. Caches with `pickle` use a separate key prefix, so a value that was stored without pickle is never unpickled.
 2. `incr` is atomic and never creates a key. Otherwise, a key that has just expired would be recreated without a
    timeout.
+3. Reads include every write that has completed in any process, because a user's next request may be handled by a
+   different worker. The option `linearizable` turns this off.
 """
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
@@ -27,19 +28,21 @@ from django.core.exceptions import ImproperlyConfigured
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError
-from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, opened
+from replidict.contrib.entries import TimedEntries, ttl_of
+from replidict.contrib.keys import fitted
+from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
 __all__ = ["ReplidictCache", "close_all"]
 
 PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
 """The key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
 
-DJANGOS = {"pickle", "MAX_ENTRIES", "CULL_FREQUENCY"}
+DJANGOS = {"pickle", "linearizable", "MAX_ENTRIES", "CULL_FREQUENCY"}
 """The entries of OPTIONS that are not arguments of `ReplicatedDict`."""
 
 _ABSENT: Any = object()
 
-_NO_SUMMAND = Decimal("1E+1000")
+_NO_SUMMAND = Decimal("1E+100000")
 """The default that `incr` passes to `increment`. It makes `increment` fail for an absent key, because the sum would
 have too many digits."""
 
@@ -49,6 +52,10 @@ class ReplidictCache(BaseCache):
 
     `LOCATION` is the node's directory. `OPTIONS` may contain arguments of `ReplicatedDict` (`share` is True by
     default), `pickle`, and Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`.
+
+    A read sees every write that has returned in any process, so it needs a majority of the cluster. With
+    `"linearizable": False` in `OPTIONS`, reads use this process's copy instead. They are then faster and work without a
+    majority, but may return stale data. Don't use that for sessions.
 
     Example:
         CACHES = {
@@ -66,6 +73,7 @@ class ReplidictCache(BaseCache):
         self._location = location
         try:
             self._arguments = completed(location, {name: options[name] for name in options.keys() - DJANGOS})
+            self._linearizable = linearizable_of(options.get("linearizable", True))
         except TypeError as error:
             raise self._misconfigured(error) from error
         self._pickles = RedisSerializer() if options.get("pickle") else None
@@ -84,91 +92,111 @@ class ReplidictCache(BaseCache):
         except (TypeError, ValueError) as error:
             raise self._misconfigured(error) from error
 
+    @property
+    def _entries(self) -> TimedEntries:
+        return TimedEntries(self._dict)
+
+    def open(self) -> None:
+        """Start this machine's node, without waiting for the other machines.
+
+        Otherwise, the node starts when the cache is first used. In a cluster, call this when the application starts,
+        because the other machines may need this node for a majority.
+        """
+        _ = self._dict
+
     def _misconfigured(self, error: Exception) -> ImproperlyConfigured:
         return ImproperlyConfigured(f"OPTIONS of the cache in {str(self._location)!r}: {error}")
 
     @override
     def make_and_validate_key(self, key: Any, version: int | None = None) -> str:
-        return self._prefix + super().make_and_validate_key(key, version)
+        return fitted(self._dict, self._prefix, super().make_and_validate_key(key, version))
 
     def _ttl(self, timeout: Any) -> float | None:
         """Convert Django's `timeout` to seconds. 0 means that the value expires at once, and None means that it never
         expires."""
-        if timeout is DEFAULT_TIMEOUT:
-            timeout = self.default_timeout
-        return None if timeout is None else max(timeout, 0)
+        return ttl_of(self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout)
 
     def _stored(self, value: Any) -> Any:
         return value if self._pickles is None else self._pickles.dumps(value)
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
+    def _for_reading(self) -> TimedEntries:
+        """Return the entries, once this process's copy is up to date (rule 3)."""
+        if self._linearizable:
+            self._dict.barrier()
+        return self._entries
+
     @override
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        with self._refusing:
-            found = self._dict.get(self.make_and_validate_key(key, version), _ABSENT)
-        if found is _ABSENT:
-            return default
-        return found if self._pickles is None else self._pickles.loads(found)
+        return self._value(self._for_reading(), key, default, version)
+
+    @override
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        entries = self._for_reading()
+        return {key: value for key in keys if (value := self._value(entries, key, _ABSENT, version)) is not _ABSENT}
+
+    @override
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        return await sync_to_async(self.get_many, thread_sensitive=True)(keys, version)
 
     @override
     def has_key(self, key: Any, version: int | None = None) -> bool:
-        return self.make_and_validate_key(key, version) in self._dict
+        entries = self._for_reading()
+        return self.make_and_validate_key(key, version) in entries
+
+    def _value(self, entries: TimedEntries, key: Any, default: Any, version: int | None) -> Any:
+        with self._refusing:
+            found = entries.get(self.make_and_validate_key(key, version), _ABSENT)
+        if found is _ABSENT:
+            return default
+        return found if self._pickles is None else self._pickles.loads(found)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
     @override
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        made, ttl, stored = self.make_and_validate_key(key, version), self._ttl(timeout), self._stored(value)
-        if ttl == 0:
-            self._dict.delete(made)
-            return
-        self._make_room([made])
-        with self._refusing:
-            self._dict.set(made, stored, ttl=ttl)
+        self._store({self.make_and_validate_key(key, version): self._stored(value)}, self._ttl(timeout))
 
     @override
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store many values. Each is a separate write, and all are submitted before waiting for any result."""
-        ttl = self._ttl(timeout)
         pairs = {self.make_and_validate_key(key, version): self._stored(value) for key, value in data.items()}
-        if ttl == 0:
-            self._dict.delete_many(pairs)
-            return []
-        self._make_room(pairs)
-        with self._refusing:
-            written = [self._dict.submit(key, stored, ttl=ttl) for key, stored in pairs.items()]
-        for each in written:
-            each.result()
+        self._store(pairs, self._ttl(timeout))
         return []
+
+    def _store(self, pairs: dict[str, Any], ttl: float | None) -> None:
+        if ttl != 0:
+            self._make_room(pairs)
+        with self._refusing:
+            self._entries.set_many(pairs, ttl)
 
     @override
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made, ttl, stored = self.make_and_validate_key(key, version), self._ttl(timeout), self._stored(value)
-        if ttl == 0:
-            return made not in self._dict
-        self._make_room([made])
+        if ttl != 0:
+            self._make_room([made])
         with self._refusing:
-            return self._dict.add(made, stored, ttl=ttl)
+            return self._entries.add(made, stored, ttl)
 
     @override
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        made, ttl = self.make_and_validate_key(key, version), self._ttl(timeout)
-        return self._dict.delete(made) if ttl == 0 else self._dict.expire(made, ttl)
+        return self._entries.touch(self.make_and_validate_key(key, version), self._ttl(timeout))
 
     @override
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Add to a number atomically (rule 2). The key keeps its timeout."""
-        made = self.make_and_validate_key(key, version)
-        d = self._dict
+        made, d, entries = self.make_and_validate_key(key, version), self._dict, self._entries
+        if not delta or made not in entries:
+            d.barrier()  # the answer will come from this process's copy
         try:
-            return d.increment(made, delta, default=_NO_SUMMAND) if delta else d[made] + delta
+            if made in entries:
+                return d.increment(made, delta, default=_NO_SUMMAND) if delta else d[made] + delta
         except (KeyError, TypeError, OverflowError):
-            if made not in d:
-                raise ValueError(f"Key {key!r} not found") from None
-            raise
+            if made in entries:
+                raise
+        raise ValueError(f"Key {key!r} not found")
 
     @override
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
@@ -178,38 +206,26 @@ class ReplidictCache(BaseCache):
 
     @override
     def delete(self, key: Any, version: int | None = None) -> bool:
-        return self._dict.delete(self.make_and_validate_key(key, version))
+        return self._entries.delete(self.make_and_validate_key(key, version))
 
     @override
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._dict.delete_many([self.make_and_validate_key(key, version) for key in keys])
+        self._entries.delete_many([self.make_and_validate_key(key, version) for key in keys])
 
     @override
     def clear(self) -> None:
         """Remove the entries of all cache aliases that use this directory, with or without `pickle`. Other keys of the
         dict are kept."""
-        self._dict.barrier()  # this machine's copy may lack other machines' latest entries
-        self._dict.delete_many(self._keys(PLAIN, PICKLED))
-
-    def _keys(self, *prefixes: str) -> list[str]:
-        """Return the keys that start with one of these prefixes, in insertion order."""
-        return [key for key in self._dict if isinstance(key, str) and key.startswith(prefixes)]
+        self._entries.clear(PLAIN, PICKLED)
 
     def _make_room(self, keys: Iterable[str]) -> None:
         """If `MAX_ENTRIES` is reached, evict 1/`CULL_FREQUENCY` of the entries (all if `CULL_FREQUENCY` is 0).
         Entries that expire soonest are evicted first, and those without a timeout last."""
-        d, most = self._dict, self._max_entries
-        if not self._limited or len(d) < most or all(key in d for key in keys):
+        d, entries, most = self._dict, self._entries, self._max_entries
+        if not self._limited or len(d.sub(self._prefix)) < most or all(key in d for key in keys):
             return
-        present = self._keys(self._prefix)
+        d.barrier()  # another process may just have made room
+        present = entries.keys(self._prefix)
         if len(present) >= most:
-            present.sort(key=self._left)
-            self._dict.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
-
-    def _left(self, key: str) -> float:
-        """Return the seconds until an entry expires, or infinity if it has no timeout."""
-        try:
-            left = self._dict.ttl(key)
-        except KeyError:
-            return 0.0
-        return math.inf if left is None else left
+            present.sort(key=entries.expiry)
+            entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)

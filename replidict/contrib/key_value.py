@@ -3,10 +3,10 @@
 Rules:
 
 1. Reads include every write that has completed on any machine, because a client's next call may reach a different
-   machine.
+   machine. `linearizable=False` turns this off.
 2. Values are converted to JSON and back before they are stored, so a program reads the same values as it would
    from the library's own stores. The dict contains the converted values, not JSON text.
-3. The cluster's clock decides when an entry has expired, so the machines' clocks need not agree.
+3. An entry has expired as soon as either the cluster's clock or the wall clock says so (see `entries`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import asyncio
 import datetime as dt
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote
 
@@ -31,7 +31,9 @@ from key_value.aio.stores.base import (
 from typing_extensions import override
 
 from replidict import EncodingError, ReplicatedDict
-from replidict.contrib.opened import ErrorsWithoutKeys, opener
+from replidict.contrib.entries import DEADLINES, TimedEntries, ttl_of
+from replidict.contrib.keys import DIGEST_LENGTH, fitted
+from replidict.contrib.opened import ErrorsWithoutKeys, linearizable_of, opener
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -53,6 +55,8 @@ class ReplidictStore(
             dict.
         prefix: The prefix of this store's keys. Each store in the same dict needs a different one.
         default_collection: The collection for calls that don't name one.
+        linearizable: Whether a read sees every write that has returned in any process. With False, reads use this
+            process's copy: they are faster and need no majority, but may return stale data.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
 
     Example:
@@ -60,8 +64,8 @@ class ReplidictStore(
         ...     store = ReplidictStore(d)
         ...     await store.put("alice", {"theme": "dark"}, collection="settings", ttl=3600)
         ...     return await store.get("alice", collection="settings")
-        >>> asyncio.run(main()), list(d)
-        ({'theme': 'dark'}, ['key_value/settings/alice'])
+        >>> asyncio.run(main()), list(d.sub("key_value/"))
+        ({'theme': 'dark'}, ['settings/alice'])
     """
 
     def __init__(
@@ -71,9 +75,11 @@ class ReplidictStore(
         path: str | os.PathLike[str] | None = None,
         prefix: str = "key_value/",
         default_collection: str | None = None,
+        linearizable: bool = True,
         **arguments: Any,
     ) -> None:
         super().__init__(client_provided_by_user=True, default_collection=default_collection, stable_api=True)
+        self._linearizable = linearizable_of(linearizable)
         self._open = opener(d, path, prefix, arguments)
         self._prefix = prefix
 
@@ -83,18 +89,26 @@ class ReplidictStore(
 
     def _part(self, collection: str) -> str:
         """Return the prefix of a collection's keys in the dict. The keys of other collections never begin with it."""
-        return f"{self._prefix}{quote(collection, safe='')}/"
+        name = quote(collection, safe="", errors="surrogatepass")
+        return fitted(self._open(), self._prefix, name, room=1 + DIGEST_LENGTH) + "/"
 
-    def _all(self) -> AsyncDict[str, Any]:
-        """Return a view of the dict with only this store's keys."""
-        a = self._open().aio
-        return a.sub(self._prefix) if self._prefix else a
+    def _keys(self, collection: str, keys: Iterable[str]) -> list[str]:
+        """Convert a collection's keys to the keys that are used in the dict."""
+        d, part = self._open(), self._part(collection)
+        return [fitted(d, part, key) for key in keys]
 
-    async def _current(self) -> AsyncDict[str, Any]:
-        """Return the dict once this node's copy includes every write that completed before this call (rule 1)."""
-        a = self._open().aio
-        await a.barrier()
-        return a
+    async def _entries(self, *, current: bool) -> TimedEntries:
+        """Return the entries, once this process has a copy of the dict. If `current` is True, the copy includes every
+        write that completed before this call (rule 1)."""
+        d = self._open()
+        await (d.aio.barrier() if current else d.aio.get(DEADLINES))  # no value is stored under the bare prefix
+        return TimedEntries(d)
+
+    def _listed(self, entries: TimedEntries, prefix: str) -> Iterator[str]:
+        """Yield the keys of the entries that begin with `prefix`, without that prefix."""
+        for key in entries.d.sub(prefix) if prefix else entries.d:
+            if not (prefix + key).startswith(DEADLINES) and not entries.is_overdue(prefix + key):
+                yield key
 
     # -- entries ------------------------------------------------------------------------------------------------------
 
@@ -104,9 +118,9 @@ class ReplidictStore(
 
     @override
     async def _get_managed_entries(self, *, collection: str, keys: Sequence[str]) -> list[ManagedEntry | None]:
-        a, part = await self._current(), self._part(collection)
+        entries = await self._entries(current=self._linearizable)
         with ErrorsWithoutKeys():
-            return [_entry(a, part + key) for key in keys]
+            return [_entry(entries, key) for key in self._keys(collection, keys)]
 
     @override
     async def _put_managed_entry(self, *, collection: str, key: str, managed_entry: ManagedEntry) -> None:
@@ -125,54 +139,68 @@ class ReplidictStore(
     ) -> None:
         await self._put(collection, dict(zip(keys, managed_entries, strict=True)), ttl)
 
-    async def _put(self, collection: str, entries: dict[str, ManagedEntry], ttl: float | None) -> None:
-        part = self._part(collection)
-        values = {part + key: json.loads(entry.value_as_json) for key, entry in entries.items()}  # rule 2
+    async def _put(self, collection: str, given: dict[str, ManagedEntry], timeout: float | None) -> None:
+        entries, ttl = await self._entries(current=False), ttl_of(timeout)
+        values = [json.loads(entry.value_as_json) for entry in given.values()]  # rule 2
+        pairs, a = dict(zip(self._keys(collection, given), values, strict=True)), entries.d.aio
         try:
             with ErrorsWithoutKeys():
-                await self._open().aio.set_many(values, ttl=ttl)
+                if ttl == 0:  # a very short ttl is already over
+                    await a.delete_many(entries.with_deadline_keys(pairs))
+                else:
+                    await a.set_many(entries.with_deadlines(pairs, ttl), ttl=ttl)
         except EncodingError as error:
             raise SerializationError(str(error)) from error
 
     @override
     async def _delete_managed_entry(self, *, collection: str, key: str) -> bool:
-        return await self._open().aio.delete(self._part(collection) + key)
+        return await self._delete_managed_entries(collection=collection, keys=[key]) > 0
 
     @override
     async def _delete_managed_entries(self, *, collection: str, keys: Sequence[str]) -> int:
-        part = self._part(collection)
-        return await self._open().aio.delete_many([part + key for key in keys])
+        entries = await self._entries(current=True)
+        a, stored = entries.d.aio, set(self._keys(collection, keys))
+        overdue = sum(map(entries.is_overdue, stored))
+        # Two commands, so that the deadlines are not counted. Both are sent at once.
+        _, removed = await asyncio.gather(a.delete_many(map(entries.deadline_key, stored)), a.delete_many(stored))
+        return max(removed - overdue, 0)
 
     # -- collections --------------------------------------------------------------------------------------------------
 
     @override
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        a = await self._current()
-        return list(a.sub(self._part(collection)))[: limit or None]
+        entries = await self._entries(current=self._linearizable)
+        return list(self._listed(entries, self._part(collection)))[: limit or None]
 
     @override
     async def _get_collection_names(self, *, limit: int | None = None) -> list[str]:
-        await self._current()
-        names = dict.fromkeys(key.partition("/")[0] for key in self._all())
-        return [unquote(name) for name in names][: limit or None]
+        entries = await self._entries(current=self._linearizable)
+        names = dict.fromkeys(key.partition("/")[0] for key in self._listed(entries, self._prefix))
+        return [unquote(name, errors="surrogatepass") for name in names][: limit or None]
 
     @override
     async def _delete_collection(self, *, collection: str) -> bool:
-        entries = (await self._current()).sub(self._part(collection))
-        found = len(entries) > 0
-        await entries.clear()
+        entries = await self._entries(current=True)
+        part = self._part(collection)
+        found = next(self._listed(entries, part), None) is not None
+        await self._clear(part)
         return found
 
     @override
     async def _delete_store(self) -> bool:
-        await self._all().clear()
+        await self._clear(self._prefix)
         return True
 
+    async def _clear(self, prefix: str) -> None:
+        """Remove the entries whose keys begin with `prefix`, and their deadlines."""
+        a = self._open().aio
+        await asyncio.gather(a.sub(DEADLINES + prefix).clear(), (a.sub(prefix) if prefix else a).clear())
 
-def _entry(a: AsyncDict[str, Any], key: str) -> ManagedEntry | None:
-    """Read an entry from this machine's copy (rule 3)."""
-    found = a.sync.versioned(key)
-    if found is None:
+
+def _entry(entries: TimedEntries, key: str) -> ManagedEntry | None:
+    """Read an entry from this process's copy (rule 3)."""
+    left, value = entries.seconds_left(key), entries.get(key)
+    if value is None:
         return None
-    expires_at = None if found.ttl is None else dt.datetime.now(dt.UTC) + dt.timedelta(seconds=found.ttl)
-    return ManagedEntry(value=found.value, expires_at=expires_at)
+    expires_at = None if left is None else dt.datetime.now(dt.UTC) + dt.timedelta(seconds=left)
+    return ManagedEntry(value=value, expires_at=expires_at)

@@ -3,8 +3,10 @@
 Rules:
 
 1. Whether a request is allowed is decided as part of a write. Each write sees all earlier writes, so the cluster as a
-   whole never exceeds the limit. Reads use this machine's copy.
+   whole never exceeds the limit.
 2. A refused request writes nothing, except in a fixed window, which also counts refused requests.
+3. Reads, such as `test` and the figures in response headers, include every request that has been counted on any
+   machine. `linearizable=False` turns this off.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ from limits.storage.base import TimestampedSlidingWindow
 from typing_extensions import override
 
 from replidict import ReplicatedDict, ReplidictError, Transaction
-from replidict.contrib.opened import argument_of, opener
+from replidict.contrib.entries import TimedEntries, counter_ttl, ttl_of
+from replidict.contrib.keys import fitted
+from replidict.contrib.opened import argument_of, linearizable_of, opener
 
 if TYPE_CHECKING:
     from replidict.aio import AsyncDict
@@ -64,6 +68,8 @@ class ReplidictStorage(
         d: An open dict to use instead of a directory. The storage never closes it.
         prefix: The prefix of this storage's keys. `reset` removes all of them.
         timeout: How long a request waits for a majority, in seconds.
+        linearizable: Whether `test` and `get_window_stats` see every request that has been counted in any process.
+            With False, they use this process's copy, which may be stale. `hit` is always exact.
         arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
 
     Example:
@@ -85,13 +91,15 @@ class ReplidictStorage(
         d: ReplicatedDict[str, Any] | None = None,
         prefix: str = "limits/",
         timeout: float = TIMEOUT,
+        linearizable: bool = True,
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
         parts = urlsplit(uri or "")
-        arguments = {"prefix": prefix, "timeout": timeout, **arguments}
+        arguments = {"prefix": prefix, "timeout": timeout, "linearizable": linearizable, **arguments}
         arguments |= {name: argument_of(name, text) for name, text in parse_qsl(parts.query)}
         self._prefix, self._timeout = arguments.pop("prefix"), arguments.pop("timeout")
+        self._linearizable = linearizable_of(arguments.pop("linearizable"))
         if parts.netloc or (d is None) == (not parts.path):
             raise ConfigurationError("give a directory of this machine, replidict:///DIRECTORY, or an open dict, d=")
         self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments)
@@ -104,39 +112,50 @@ class ReplidictStorage(
             logger.error("the dict of the rate limits can't be opened: %s", error)  # Flask-Limiter doesn't say why
             raise
 
+    @property
+    def _entries(self) -> TimedEntries:
+        return TimedEntries(self._open(), self._timeout)
+
+    def _catch_up(self) -> None:
+        """Bring this process's copy up to date before it is read (rule 3)."""
+        if self._linearizable:
+            self._open().barrier(timeout=self._timeout)
+
     def _fixed(self, key: str) -> str:
         """Return the dict's key for a fixed window."""
-        return f"{self._prefix}fixed/{key}"
+        return fitted(self._open(), f"{self._prefix}fixed/", key)
 
     def _moving(self, key: str) -> str:
         """Return the dict's key for a moving window."""
-        return f"{self._prefix}moving/{key}"
+        return fitted(self._open(), f"{self._prefix}moving/", key)
 
     def _sliding(self, key: str, expiry: int, now: float) -> tuple[str, str]:
         """Return the dict's keys for the previous and the current part of a sliding window."""
-        return self.sliding_window_keys(f"{self._prefix}sliding/{key}", expiry, now)
-
-    def _all(self) -> list[str]:
-        """Return all keys of this storage."""
-        return [key for key in self._open() if isinstance(key, str) and key.startswith(self._prefix)]
+        d, prefix = self._open(), f"{self._prefix}sliding/"
+        previous, current = self.sliding_window_keys(key, expiry, now)
+        return fitted(d, prefix, previous), fitted(d, prefix, current)
 
     # -- fixed windows ------------------------------------------------------------------------------------------------
 
     @override
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return int(self._open().increment(self._fixed(key), amount, ttl=expiry, timeout=self._timeout))
+        return int(self._entries.increment(self._fixed(key), amount, ttl_of(expiry)))
 
     @override
     def get(self, key: str) -> int:
-        return self._open().get(self._fixed(key), 0)
+        self._catch_up()
+        return self._count(key)
 
     @override
     def get_expiry(self, key: str) -> float:
-        try:
-            left = self._open().ttl(self._fixed(key)) or 0.0
-        except KeyError:
-            left = 0.0
-        return time.time() + left
+        self._catch_up()
+        return self._end(key)
+
+    def _count(self, key: str) -> int:
+        return int(self._entries.get(self._fixed(key), 0))
+
+    def _end(self, key: str) -> float:
+        return time.time() + (self._entries.seconds_left(self._fixed(key)) or 0.0)
 
     # -- moving windows -----------------------------------------------------------------------------------------------
 
@@ -161,6 +180,10 @@ class ReplidictStorage(
 
     @override
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        self._catch_up()
+        return self._moving_window(key, expiry)
+
+    def _moving_window(self, key: str, expiry: int) -> tuple[float, int]:
         now = time.time()
         hits = _recent(self._open().get(self._moving(key), []), expiry, now)
         return hits[0][0] if hits else now, sum(number for _, number in hits)
@@ -183,6 +206,10 @@ class ReplidictStorage(
 
     @override
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        self._catch_up()
+        return self._sliding_window(key, expiry)
+
+    def _sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         now, d = time.time(), self._open()
         previous, current = (d.get(part, 0) for part in self._sliding(key, expiry, now))
         left = expiry - now % expiry
@@ -204,13 +231,11 @@ class ReplidictStorage(
 
     @override
     def reset(self) -> int:
-        d = self._open()
-        d.barrier(timeout=self._timeout)  # this machine's copy may lack other machines' latest counters
-        return d.delete_many(self._all(), timeout=self._timeout)
+        return self._entries.clear(self._prefix)
 
     @override
     def clear(self, key: str) -> None:
-        self._open().delete_many([self._fixed(key), self._moving(key)], timeout=self._timeout)
+        self._entries.delete_many([self._fixed(key), self._moving(key)])
 
 
 class AsyncReplidictStorage(
@@ -232,10 +257,11 @@ class AsyncReplidictStorage(
         d: ReplicatedDict[str, Any] | None = None,
         prefix: str = "limits/",
         timeout: float = TIMEOUT,
+        linearizable: bool = True,
         **arguments: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions)
-        self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, **arguments)
+        self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, linearizable=linearizable, **arguments)
         self._timeout = self._sync._timeout
         self._is_open = d is not None
 
@@ -249,20 +275,32 @@ class AsyncReplidictStorage(
         await a.get(self._sync._prefix, timeout=self._timeout)
         return a
 
+    async def _catch_up(self) -> None:
+        """Bring this process's copy up to date before it is read (rule 3)."""
+        a = await self._open()
+        if self._sync._linearizable:
+            await a.barrier(timeout=self._timeout)
+
     @override
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        a = await self._open()
-        return int(await a.increment(self._sync._fixed(key), amount, ttl=expiry, timeout=self._timeout))
+        a = await self._open()  # the steps are those of `TimedEntries.increment`
+        entries, fixed, ttl = self._sync._entries, self._sync._fixed(key), ttl_of(expiry)
+        if fixed not in entries and await a.transact(entries.create, fixed, amount, ttl, timeout=self._timeout):
+            return amount
+        total = int(await a.increment(fixed, amount, ttl=counter_ttl(ttl), timeout=self._timeout))
+        if total == amount and entries.lacks_deadline(fixed):
+            await a.transact(entries.store_deadline, fixed, timeout=self._timeout)
+        return total
 
     @override
     async def get(self, key: str) -> int:
-        await self._open()
-        return self._sync.get(key)
+        await self._catch_up()
+        return self._sync._count(key)
 
     @override
     async def get_expiry(self, key: str) -> float:
-        await self._open()
-        return self._sync.get_expiry(key)
+        await self._catch_up()
+        return self._sync._end(key)
 
     @override
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -271,8 +309,8 @@ class AsyncReplidictStorage(
 
     @override
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        await self._open()
-        return self._sync.get_moving_window(key, limit, expiry)
+        await self._catch_up()
+        return self._sync._moving_window(key, expiry)
 
     @override
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
@@ -281,8 +319,8 @@ class AsyncReplidictStorage(
 
     @override
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        await self._open()
-        return self._sync.get_sliding_window(key, expiry)
+        await self._catch_up()
+        return self._sync._sliding_window(key, expiry)
 
     @override
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
@@ -302,9 +340,12 @@ class AsyncReplidictStorage(
     async def reset(self) -> int:
         a = await self._open()
         await a.barrier(timeout=self._timeout)
-        return await a.delete_many(self._sync._all(), timeout=self._timeout)
+        count, keys = self._sync._entries.to_clear(self._sync._prefix)
+        await a.delete_many(keys, timeout=self._timeout)
+        return count
 
     @override
     async def clear(self, key: str) -> None:
         a = await self._open()
-        await a.delete_many([self._sync._fixed(key), self._sync._moving(key)], timeout=self._timeout)
+        keys = self._sync._entries.with_deadline_keys([self._sync._fixed(key), self._sync._moving(key)])
+        await a.delete_many(keys, timeout=self._timeout)

@@ -96,8 +96,15 @@ def argument_of(name: str, value: Any) -> Any:
             return [each for each in value.split(",") if each]
         if name == "timeout":
             return float(value)
-        if name in ("voter", "insecure", "share"):
+        if name in ("voter", "insecure", "share", "linearizable"):
             return {"true": True, "false": False}.get(value.lower(), value)
+    return value
+
+
+def linearizable_of(value: object) -> bool:
+    """Check an adapter's argument `linearizable`, and return it. Raises `TypeError` if it is not a bool."""
+    if not isinstance(value, bool):
+        raise TypeError(f"linearizable={value!r}: must be True or False")
     return value
 
 

@@ -17,7 +17,7 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, ParamSpec, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
@@ -39,6 +39,7 @@ from replidict import (
     ReplidictError,
     Transaction,
 )
+from replidict.contrib.keys import digest
 from replidict.contrib.opened import argument_of
 
 GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
@@ -46,6 +47,12 @@ GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/"
 
 TTL = 10.0
 """The default ttl of leases and locks, in seconds. The `timeout` option in the URL overrides it."""
+
+NAME_MAX = 1000
+"""The longest name that a `replidict.Lock` can have, in characters."""
+
+CONFIRM_TIMEOUT = 2.0
+"""How long `is_still_owner` waits for a majority, in seconds: long enough to elect a new leader."""
 
 P = ParamSpec("P")
 Answer = TypeVar("Answer")
@@ -308,16 +315,18 @@ class ReplidictLock(locking.Lock):
     def __init__(self, d: ReplicatedDict[str, Any], name: bytes, ttl: float, acquired: set[Lock]) -> None:
         super().__init__(name)
         self._d, self._ttl, self._acquired = d, ttl, acquired
-        self._in_cluster = LOCKS + _text(name)
+        self._in_cluster = _lock_name(LOCKS, name)
         self._held: deque[Lock] = deque()  # one per call to `acquire`; the thread that pops a lock releases it
 
     @override
     def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         if timeout is None and not isinstance(blocking, bool):
             timeout = blocking
+        # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
+        seconds = -1 if timeout is None or timeout == -1 or timeout > threading.TIMEOUT_MAX else max(timeout, 0)
         lock = self._d.lock(self._in_cluster, ttl=self._ttl, shared=shared)
         with _translated():
-            if not (lock.acquire(True, -1 if timeout is None else timeout) if blocking else lock.acquire(False)):
+            if not (lock.acquire(True, seconds) if blocking else lock.acquire(False)):
                 return False
         self._acquired.add(lock)
         self._held.append(lock)
@@ -335,9 +344,14 @@ class ReplidictLock(locking.Lock):
     @override
     def is_still_owner(self) -> bool:
         try:
-            return _is_held(self._held[-1])
+            lock = self._held[-1]
         except IndexError:
             return False
+        if _is_held(lock):
+            # Another process may just have broken the lock (rule 3). Without a majority, the lock's ttl decides.
+            with suppress(ReplidictError):
+                self._d.barrier(timeout=CONFIRM_TIMEOUT)
+        return _is_held(lock)
 
     @override
     def break_(self) -> bool:
@@ -388,7 +402,12 @@ def _members(group_id: bytes | str, member_id: bytes | str = b"") -> str:
 
 
 def _leader(group_id: bytes | str) -> str:
-    return LEADERS + _text(group_id)
+    return _lock_name(LEADERS, group_id)
+
+
+def _lock_name(prefix: str, name: bytes | str) -> str:
+    text = _text(name)
+    return prefix + (text if len(prefix + text) <= NAME_MAX else digest(text))
 
 
 @contextmanager

@@ -5,7 +5,8 @@ from __future__ import annotations
 import datetime as dt
 import logging
 import queue
-from collections.abc import Iterator
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,7 @@ from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.testing import Cluster, fail_next
 from tests.contrib.foreign_suites import results_of
+from tests.support.clusters import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -80,12 +82,12 @@ def job(name: str, **options: Any) -> Job:
 
 
 @contextmanager
-def scheduler_with(store: ReplidictJobStore) -> Iterator[tuple[BackgroundScheduler, queue.Queue[str]]]:
+def scheduler_with(store, paused=False):
     """A running scheduler, and the ids of the jobs that it has run."""
     scheduler, ran = BackgroundScheduler(timezone="UTC"), queue.Queue[str]()
     scheduler.add_listener(lambda event: ran.put(event.job_id), EVENT_JOB_EXECUTED)
     scheduler.add_jobstore(store)
-    scheduler.start()
+    scheduler.start(paused)
     try:
         yield scheduler, ran
     finally:
@@ -348,6 +350,40 @@ def test_only_the_leader_runs_jobs(replidict_cluster: Cluster) -> None:
             assert second.get_job("three") is not None
             holder = replidict_cluster[2].leader("jobs")
             assert holder is None or holder.info == "default"
+
+
+def test_only_a_running_scheduler_leads(replidict_dict):
+    """A scheduler that starts paused, or is paused while it leads, leaves the jobs to a running one. It leads again
+    after it is resumed."""
+    with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs"), paused=True) as (first, ran_first):
+        with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (second, ran_second):
+            first.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
+            assert ran_second.get(timeout=WITHIN) == "one"
+            first.resume()
+            second.pause()
+            second.add_job(nothing, "date", run_date=PAST, id="two", misfire_grace_time=None)
+            assert ran_first.get(timeout=WITHIN) == "two"
+            first.pause()
+            assert replidict_dict.leader("jobs") is None
+        assert ran_first.empty() and ran_second.empty()
+
+
+def test_a_scheduler_that_shuts_down_does_not_lead(replidict_dict):
+    """While a scheduler waits for its last job to finish, another one runs the jobs."""
+    with ThreadPoolExecutor(1) as pool, scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (first, _):
+        started, finish = threading.Event(), threading.Event()
+        first.add_jobstore("memory", "local")
+        first.add_job(lambda: (started.set(), finish.wait()), jobstore="local", misfire_grace_time=None)
+        try:
+            wait_until(lambda: started.is_set() and replidict_dict.leader("jobs"), "the first scheduler leads")
+            stopped = pool.submit(first.shutdown)
+            wait_until(lambda: not first.running, "it is shutting down")
+            with scheduler_with(ReplidictJobStore(replidict_dict, leader="jobs")) as (second, ran):
+                second.add_job(nothing, "date", run_date=PAST, id="one", misfire_grace_time=None)
+                assert ran.get(timeout=WITHIN) == "one"
+        finally:
+            finish.set()
+        stopped.result()
 
 
 def test_a_store_may_open_its_dict(tmp_path: Path) -> None:

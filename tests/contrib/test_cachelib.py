@@ -72,7 +72,7 @@ def test_counters_expire(replidict_dict: Dict) -> None:
     cache = ReplidictCache(replidict_dict, prefix="", default_timeout=500)
     cache.set("attempts", 1, timeout=50)
     assert (cache.inc("attempts"), cache.inc("visits"), cache.dec("visits", 0)) == (2, 1, 1)
-    attempts, visits = map(replidict_dict.ttl, replidict_dict)
+    attempts, visits = map(replidict_dict.ttl, ["plain/attempts", "plain/visits"])
     assert attempts is not None and visits is not None
     assert 0 < attempts <= 51 and 400 < visits <= 501
 

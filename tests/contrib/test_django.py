@@ -10,10 +10,11 @@ import pytest
 from asgiref.sync import ThreadSensitiveContext
 from django.core.exceptions import ImproperlyConfigured
 
-from replidict import Options
+from replidict import Options, ReplicatedDict, ReplidictError
 from replidict.contrib.django import ReplidictCache
 from tests.contrib.foreign_suites import folder_with_tests_of, outcome, run
 from tests.support.adapters import close_dicts as close_dicts
+from tests.support.clusters import free_addresses
 from tests.support.concurrency import in_threads
 
 pytestmark = pytest.mark.slow
@@ -60,7 +61,9 @@ def test_increments_are_exact(cache: ReplidictCache) -> None:
     assert cache.incr("visits", 0) == 2 * 50 + 2 * 50
 
 
-@pytest.mark.parametrize("delta", [1, -1, 0, 10**800, 0.5], ids=["1", "-1", "0", "many digits", "0.5"])
+@pytest.mark.parametrize(
+    "delta", [1, -1, 0, 10**500, 10**800, 0.5], ids=["1", "-1", "0", "round", "many digits", "0.5"]
+)
 def test_a_missing_key_is_not_incremented(cache: ReplidictCache, delta: Any) -> None:
     """Incrementing a missing key raises a `ValueError`, and doesn't create the key."""
     with pytest.raises(ValueError, match="Key 'gone' not found"):
@@ -90,7 +93,7 @@ def test_there_is_no_limit_by_default(cache: ReplidictCache) -> None:
     """Without `MAX_ENTRIES` there is no limit, not even Django's default of 300 entries."""
     cache.set_many(dict.fromkeys(map(str, range(400)), 1))
     cache.set("another", 1)
-    assert len(cache._dict) == 401
+    assert len(cache._dict.sub("django.cache/")) == 401
 
 
 def test_what_expires_first_makes_room(tmp_path: Path) -> None:
@@ -105,3 +108,11 @@ def test_what_expires_first_makes_room(tmp_path: Path) -> None:
     assert [key for key in "abcdef" if cache.has_key(key)] == list("abcdef")
     assert cache.add("g", 1)
     assert [key for key in "abcdefg" if cache.has_key(key)] == list("abcfg")
+
+
+def test_open_needs_no_majority(tmp_path):
+    """`open` starts this machine's node although the other machines are not there yet."""
+    addresses = free_addresses(3)
+    ReplidictCache(tmp_path, {"OPTIONS": {**QUICK, "address": addresses[0], "peers": addresses, "share": False}}).open()
+    with pytest.raises(ReplidictError, match="open"):
+        ReplicatedDict(tmp_path, address=addresses[0], peers=addresses)

@@ -22,6 +22,7 @@ from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
 from replidict.contrib.prometheus import Collector
 from replidict.testing import Cluster
 from tests.support.adapters import close_dicts as close_dicts
+from tests.support.adapters import django_cache
 from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.values import Unreadable
 
@@ -60,7 +61,12 @@ def test_a_node_runs_before_it_is_used(tmp_path: Path) -> None:
 @each_adapter
 @pytest.mark.parametrize(
     ("named", "arguments"),
-    [("adress", {"adress": "127.0.0.1:7000"}), ("peers", {"peers": ["nonsense"]}), ("prefix=None", {"prefix": None})],
+    [
+        ("linearizable", {"linearizable": "no"}),
+        ("adress", {"adress": "127.0.0.1:7000"}),
+        ("peers", {"peers": ["nonsense"]}),
+        ("prefix=None", {"prefix": None}),
+    ],
 )
 def test_wrong_arguments(make: Make, named: str, arguments: dict[str, Any], tmp_path: Path) -> None:
     """A wrong argument is refused when the adapter is created, not by the first request."""
@@ -133,19 +139,10 @@ def test_clear_leaves_what_is_not_the_caches(cache: Callable[..., Any], tmp_path
     plain.set_many({str(number): number for number in range(400)})
     with ReplicatedDict[str, Any](tmp_path, share=True, options=QUICK) as d:
         d["settings"] = "kept"
-        assert len(d) == 401
+        assert len(d) == 2 * 400 + 1  # each entry has a deadline
         plain.clear()
         d.barrier()
         assert d == {"settings": "kept"}
-
-
-def django_cache(d: ReplicatedDict[str, Any]) -> django.ReplidictCache:
-    """A cache for Django that uses the open dict `d`."""
-
-    class Cache(django.ReplidictCache):
-        _dict = d
-
-    return Cache("anywhere", {})
 
 
 CLEARING: dict[str, tuple[str, Callable[[ReplicatedDict[str, Any]], object]]] = {

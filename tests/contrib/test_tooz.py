@@ -196,6 +196,16 @@ def test_names_are_any_bytes(start: Start) -> None:
     assert not there.get_lock(b"l/1").acquire(blocking=False)
 
 
+def test_locks_take_every_name_and_timeout(here):
+    """Locks and elections may have very long names, and a timeout may be over already, or infinite."""
+    name, elected = b"\xff" * 70_000, []
+    assert here.get_lock(name).acquire(timeout=float("inf")) and here.get_lock(name + b"!").acquire(timeout=30)
+    assert not here.get_lock(name).acquire(timeout=-0.5)
+    here.watch_elected_as_leader(name[:2000], elected.append)
+    here.run_elect_coordinator()
+    assert elected and here.get_leader(name[:2000]).get() == b"here"
+
+
 def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
     """Coordinators on several nodes share their groups, locks and leader."""
     addresses = free_addresses(3)
@@ -217,7 +227,7 @@ def test_machines_of_a_cluster(start: Start, tmp_path: Path) -> None:
     with lock:
         assert not c.get_lock(b"lock").acquire(blocking=False)
         assert c.get_lock(b"lock").break_()
-        wait_until(lambda: not lock.is_still_owner(), "the holder has heard of it")
+        assert not lock.is_still_owner()
 
 
 def test_errors_are_those_of_tooz(start: Start, tmp_path: Path) -> None:

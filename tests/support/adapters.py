@@ -1,4 +1,4 @@
-"""A fixture for tests of adapters that open their own dict."""
+"""Helpers for tests of adapters."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from replidict.contrib import django
 from replidict.contrib.opened import close_all
 
 
@@ -14,3 +15,12 @@ def close_dicts() -> Iterator[None]:
     """Close what the adapters of the test have opened."""
     yield
     close_all()
+
+
+def django_cache(d, **options):
+    """A cache for Django that uses the open dict `d`."""
+
+    class Cache(django.ReplidictCache):
+        _dict = d
+
+    return Cache("anywhere", {"OPTIONS": options})

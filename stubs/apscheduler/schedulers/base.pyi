@@ -1,0 +1,2 @@
+STATE_RUNNING: int
+STATE_PAUSED: int

@@ -1,0 +1,319 @@
+"""What users get from their libraries' own backends: current reads, keys of any length, and timeouts that hold."""
+
+import asyncio
+import datetime as dt
+import inspect
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from decimal import Decimal
+from types import SimpleNamespace
+
+import limits.aio.strategies
+import limits.strategies
+import pytest
+from apscheduler.schedulers.background import BackgroundScheduler
+from apscheduler.schedulers.base import STATE_PAUSED
+from asgiref.sync import async_to_sync
+from limits.limits import RateLimitItemPerYear
+
+from replidict import Options, ReplicatedDict
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.key_value import ReplidictStore
+from replidict.contrib.limits import AsyncReplidictStorage, ReplidictStorage
+from replidict.testing import Cluster
+from tests.support.adapters import django_cache
+
+pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+
+STRATEGIES = ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"]
+ONCE = RateLimitItemPerYear(1)
+
+
+def result(found):
+    return asyncio.run(found) if inspect.iscoroutine(found) else found
+
+
+def key_value_cache(d, **arguments):
+    """The store for py-key-value, with the methods of a cache."""
+    store = ReplidictStore(d, **arguments)
+    return SimpleNamespace(
+        get=lambda key: (asyncio.run(store.get(key)) or {}).get("value"),
+        set=lambda key, value, timeout: asyncio.run(store.put(key, {"value": value}, ttl=timeout or None)),
+        delete=lambda key: asyncio.run(store.delete(key)),
+        clear=lambda: asyncio.run(store.destroy()),
+    )
+
+
+def limiters(d, **arguments):
+    """A rate limiter for each strategy, for threads and for coroutines. Each has its own keys."""
+    kinds = (limits.strategies, ReplidictStorage), (limits.aio.strategies, AsyncReplidictStorage)
+    return {
+        f"{storage.__name__} {name}": getattr(module, name)(storage(d=d, prefix=f"{storage.__name__}/", **arguments))
+        for module, storage in kinds
+        for name in STRATEGIES
+    }
+
+
+def scheduler_on(d):
+    """A scheduler that runs no jobs and has no thread."""
+    scheduler = BackgroundScheduler(timezone="UTC")
+    scheduler.state = STATE_PAUSED
+    store = ReplidictJobStore(d)
+    scheduler.wakeup = store.start = lambda *_: None
+    scheduler.add_jobstore(store)
+    return scheduler
+
+
+each_cache = pytest.mark.parametrize("cache_in", [django_cache, ReplidictCache, key_value_cache])
+django_and_cachelib = pytest.mark.parametrize("cache_in", [django_cache, ReplidictCache])
+
+
+# -- reads ------------------------------------------------------------------------------------------------------------
+
+
+def write_everywhere(d):
+    for cache in (django_cache(d), ReplidictCache(d), key_value_cache(d)):
+        cache.set("new", 1, 600)
+    for limiter in limiters(d, timeout=30).values():
+        assert result(limiter.hit(ONCE))
+    scheduler_on(d).add_job("os:getpid", "interval", hours=1, id="new")
+
+
+def reads_of(d, **arguments):
+    """All reads that can be made local. Each returns whether it sees the effects of `write_everywhere`."""
+    django, cachelib = django_cache(d, **arguments), ReplidictCache(d, **arguments)
+    store = ReplidictStore(d, **arguments)
+    reads = {
+        "django get": lambda: django.get("new"),
+        "django get_many": lambda: django.get_many(["new"]),
+        "django aget_many": lambda: async_to_sync(django.aget_many)(["new"]),
+        "django has_key": lambda: django.has_key("new"),
+        "cachelib get": lambda: cachelib.get("new"),
+        "cachelib has": lambda: cachelib.has("new"),
+        "key_value get": lambda: asyncio.run(store.get("new")),
+        "key_value keys": lambda: asyncio.run(store.keys()),
+        "key_value collections": lambda: asyncio.run(store.collections()),
+    }
+    for name, limiter in limiters(d, timeout=30, **arguments).items():
+        reads[f"{name} test"] = lambda limiter=limiter: not result(limiter.test(ONCE))
+        if "Fixed" in name:
+            reads[f"{name} expiry"] = lambda of=limiter.storage: result(of.get_expiry(ONCE.key_for())) > time.time() + 9
+    return reads
+
+
+def test_reads_see_what_has_returned_anywhere():
+    """On a node that lags behind, every read waits for the writes that have returned elsewhere."""
+    with Cluster(3, timeout=30) as cluster:
+        cluster.partition({0}, {1, 2})
+        write_everywhere(cluster[1])
+        d = cluster[0]
+        reads = reads_of(d) | {
+            "django add": lambda: not django_cache(d).add("new", 2, 0),
+            "django incr": lambda: django_cache(d).incr("new", 0),
+            "django touch": lambda: django_cache(d).touch("new", 600),
+            "apscheduler get_job": lambda: scheduler_on(d).get_job("new"),
+            "apscheduler get_jobs": lambda: scheduler_on(d).get_jobs(),
+            "apscheduler next run": lambda: ReplidictJobStore(d).get_next_run_time(),
+        }
+        with ThreadPoolExecutor(len(reads)) as pool:
+            running = {name: pool.submit(read) for name, read in reads.items()}
+            wait(running.values(), timeout=0.3)  # a read that doesn't wait uses the stale copy now
+            cluster.heal()
+        assert [name for name, read in running.items() if read.exception() or not read.result()] == []
+
+
+def test_local_reads_are_an_option(replidict_cluster):
+    """With `linearizable=False`, reads need no majority."""
+    write_everywhere(replidict_cluster[0])
+    replidict_cluster.partition({0}, {1, 2})
+    assert [name for name, read in reads_of(replidict_cluster[0], linearizable=False).items() if not read()] == []
+
+
+# -- keys -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def narrow(tmp_path):
+    """A dict that has keys of up to 300 bytes."""
+    with ReplicatedDict(tmp_path / "narrow", options=Options(durability="process", max_key_bytes=300)) as d:
+        yield d
+
+
+LONG = ["x" * length for length in range(230, 302, 7)] + ["ü" * 150, "\ud800" * 150, "x" * 70_000, "x" * 70_000 + "y"]
+
+
+@each_cache
+def test_caches_take_keys_of_any_length(cache_in, narrow):
+    """Keys just below, at and far above the dict's limit all work, and stay distinct."""
+    cache = cache_in(narrow)
+    for number, key in enumerate(LONG):
+        cache.set(key, number, 600)
+    assert [cache.get(key) for key in LONG] == list(range(len(LONG)))
+    assert all(cache.delete(key) for key in LONG)
+    assert list(narrow) == []
+
+
+def test_a_key_that_fits_is_stored_as_it_is(narrow):
+    """Only keys that earlier releases refused are replaced, so everything that they stored is found."""
+    key = "x" * (300 - 3 - len("cachelib/plain/"))
+    narrow[f"cachelib/plain/{key}"] = 1
+    assert ReplidictCache(narrow).get(key) == 1
+
+
+def test_limits_take_names_of_any_length(narrow):
+    """A very long name is limited like any other, in each kind of window."""
+    for limiter in limiters(narrow, timeout=30).values():
+        for name in LONG[::2]:
+            assert [result(limiter.hit(ONCE, name)) for _ in range(2)] == [True, False]
+            assert not result(limiter.test(ONCE, name))
+            result(limiter.clear(ONCE, name))
+    assert list(narrow) == []
+
+
+def test_collections_and_jobs_take_names_of_any_length(narrow):
+    """A collection of py-key-value and a job of APScheduler may have very long names, too."""
+    store, scheduler = ReplidictStore(narrow), scheduler_on(narrow)
+    for name in LONG:
+        asyncio.run(store.put(name, {}, collection=name))
+        assert asyncio.run(store.get(name, collection=name)) == {}
+        scheduler.add_job("os:getpid", "interval", hours=1, id=name)
+        scheduler.modify_job(name, name="changed")
+        assert [(job.id, job.name) for job in scheduler.get_jobs()] == [(name, "changed")]
+        scheduler.remove_job(name)
+
+
+# -- timeouts ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("cache_in", "over", "lasting"),
+    [
+        (ReplidictCache, [-1, -(10**400), dt.timedelta(seconds=-5)], [0, 10**400, dt.timedelta.max]),
+        (django_cache, [0, -1, -math.inf, "0"], [None, math.inf, 10**400, Decimal("600.5"), "600"]),
+    ],
+)
+def test_caches_take_every_timeout(cache_in, over, lasting, replidict_dict):
+    """A timeout that is over removes the old value and stores nothing. No timeout is too long."""
+    cache = cache_in(replidict_dict)
+    for timeout in over:
+        cache.set("key", "old")
+        assert not cache.add("key", "new", timeout)
+        cache.set("key", "new", timeout)
+        assert cache.add("key", "new", timeout) and cache.get("key") is None
+    for timeout in lasting:
+        cache.set("key", repr(timeout), timeout)
+        assert cache.get("key") == repr(timeout)
+
+
+def test_timeouts_that_are_over_at_once(replidict_dict):
+    """Counters and stores accept a timeout that is over before the write is made."""
+    assert ReplidictCache(replidict_dict, default_timeout=-1).inc("visits") == 1
+    assert ReplidictStorage(d=replidict_dict).incr("alice", 0) == 1
+    cache = key_value_cache(replidict_dict)
+    cache.set("key", 1, 1e-9)
+    assert cache.get("key") is None
+
+
+@pytest.fixture
+def downtime(monkeypatch):
+    """A function that advances the wall clock but not the cluster's, as a reboot of all machines does."""
+
+    def advance(seconds):
+        monkeypatch.setattr(time, "time", lambda before=time.time: before() + seconds)
+
+    return advance
+
+
+@each_cache
+def test_no_entry_outlives_its_timeout(cache_in, replidict_dict, downtime):
+    """After downtime, only the entries whose timeout is over are gone, however large they are."""
+    cache = cache_in(replidict_dict)
+    cache.set("lasting", 1, 600)
+    for key, value, timeout in (("over", 1, 600), ("large", "x" * 2**21, 600), ("lasting", 2, 7200)):
+        cache.set(key, value, timeout)
+    downtime(3600)
+    assert [cache.get(key) is not None for key in ("over", "large", "lasting")] == [False, False, True]
+    assert (cache.delete("over"), cache.delete("lasting")) == (False, True)
+    cache.clear()
+    assert list(replidict_dict) == []
+
+
+@django_and_cachelib
+def test_an_overdue_entry_can_be_added_again(cache_in, replidict_dict, downtime):
+    """`add` treats an entry whose timeout passed during downtime as absent, and its own entry expires likewise."""
+    cache = cache_in(replidict_dict)
+    for value in (1, 2):
+        assert cache.add("lock", value, 600) and not cache.add("lock", 3, 600) and cache.get("lock") == value
+        downtime(3600)
+    assert cache.get("lock") is None
+
+
+def test_django_revives_no_overdue_entry(replidict_dict, downtime):
+    """`touch` and `incr` don't find an overdue entry. Before that, `touch` moves its deadline, and `incr` keeps it."""
+    cache = django_cache(replidict_dict)
+    cache.set_many({"counted": 1, "extended": 1, "permanent": 1}, 600)
+    cache.set("shortened", 1, 7200)
+    assert cache.touch("extended", 7200) and cache.touch("permanent", None) and cache.touch("shortened", 600)
+    assert cache.incr("counted") == 2
+    downtime(3600)
+    assert list(cache.get_many(["counted", "extended", "permanent", "shortened"])) == ["extended", "permanent"]
+    assert not cache.has_key("counted") and not cache.touch("counted")
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("counted")
+
+
+def test_counters_start_again_after_downtime(replidict_dict, downtime):
+    """A counter or a fixed window whose time passed during downtime starts again from 0."""
+    cache = ReplidictCache(replidict_dict, default_timeout=600)
+    storages = ReplidictStorage(d=replidict_dict), AsyncReplidictStorage(d=replidict_dict, prefix="aio/")
+    for _ in range(2):
+        assert [cache.inc("visits") for _ in range(2)] == [1, 2]
+        for storage in storages:
+            assert result(storage.get("alice")) == 0
+            assert [result(storage.incr("alice", 600)) for _ in range(2)] == [1, 2]
+        downtime(3600)
+
+
+def test_a_counter_that_expires_under_an_increment(replidict_dict, downtime, monkeypatch):
+    """If a counter expires just before an increment is applied, the new counter has a deadline, too."""
+    cache, increment = ReplidictCache(replidict_dict, default_timeout=600), ReplicatedDict.increment
+    cache.inc("visits")
+    monkeypatch.setattr(ReplicatedDict, "increment", lambda d, *a, **named: d.clear() or increment(d, *a, **named))
+    assert cache.inc("visits") == 1
+    downtime(3600)
+    assert cache.get("visits") is None
+
+
+def test_key_value_lists_no_overdue_entry(replidict_dict, downtime):
+    """Listings and `ttl` go by the wall clock, too, and never show the deadlines."""
+    store = ReplidictStore(replidict_dict, prefix="")
+    asyncio.run(store.put("over", {}, collection="a", ttl=600))
+    asyncio.run(store.put("lasting", {}, collection="b", ttl=7200))
+    downtime(3600)
+    assert asyncio.run(store.collections()) == ["b"] and asyncio.run(store.keys("a")) == []
+    assert asyncio.run(store.ttl("lasting", collection="b"))[1] <= 3601
+
+
+@pytest.mark.parametrize(
+    ("cache_in", "key", "stored"),
+    [
+        (django_cache, "django.cache/:1:session", lambda value: value),
+        (ReplidictCache, "cachelib/plain/session", lambda value: value),
+        (key_value_cache, "key_value/default_collection/session", lambda value: {"value": value}),
+    ],
+)
+def test_workers_of_0_3_0_share_the_entries(cache_in, key, stored, replidict_dict, downtime):
+    """0.3.0 reads and writes only an entry's own key. Each release reads what the other stored, and a deadline does not
+    cut short an entry that 0.3.0 has renewed."""
+    cache = cache_in(replidict_dict)
+    replidict_dict.set(key, stored("old"), ttl=600)
+    assert cache.get("session") == "old"
+    cache.set("session", "new", 600)
+    assert replidict_dict[key] == stored("new")
+    replidict_dict.set(key, stored("renewed"), ttl=7200)
+    downtime(3600)
+    assert cache.get("session") == "renewed"
+    del replidict_dict[key]
+    assert cache.get("session") is None
