@@ -23,6 +23,13 @@ independent of `Options`, so that options can be changed one node at a time."""
 MAY_BE_ZERO = ("snapshot_retain", "scrub_bytes_per_second")
 """The options that may be 0, which turns the feature off."""
 
+_TYPES: dict[str, tuple[type, ...]] = {
+    "float": (int, float),
+    "float | None": (int, float, type(None)),
+    "int": (int,),
+    "bool": (bool,),
+}
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
@@ -86,10 +93,16 @@ class Options:
     """How much memory a node may use for the changes that it keeps for watches, in bytes. The memory that the dict
     itself needs is not included. One large command may exceed both limits until a few more writes are made."""
 
+    switch_interval: float | None = 0.0002
+    """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or
+    linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and restores it within a
+    second after the last such call. An interval that the program has set itself is never changed. None turns this
+    off."""
+
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)
-            expected = {"float": (int, float), "int": (int,), "bool": (bool,)}.get(str(field.type), (str,))
+            expected = _TYPES.get(str(field.type), (str,))
             if not isinstance(value, expected) or (isinstance(value, bool) and bool not in expected):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
             may_be_zero = field.name in MAY_BE_ZERO

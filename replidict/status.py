@@ -133,6 +133,16 @@ class Status:
     certificate_ends: float | None = None
     """When the node's certificate expires, in seconds since the epoch, or None without TLS."""
 
+    gil_wait: float = 0.0
+    """How long the dict's thread in this process has recently waited each time it needed the GIL, in seconds. It is
+    about 0 unless other threads of the program are computing."""
+
+    disk_wait: float = 0.0
+    """How long this node's recent writes to its disk took, including the sync, in seconds."""
+
+    leader_priority: int = 1
+    """The `leader_priority` with which this node was opened."""
+
     unreachable_leader: str | None = None
     """The address of the leader that other members follow, if this node has no connection to it. Until that link is
     back, this node can't write, although the cluster can."""

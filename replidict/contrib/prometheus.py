@@ -72,6 +72,8 @@ class Collector(registry.Collector):
         for name, meaning, value in (
             ("room_bytes", "Bytes that this node may still store on its disk", status.room_bytes),
             ("certificate_end_time_seconds", _CERTIFICATE, status.certificate_ends),
+            ("gil_wait_seconds", "How long this node has recently waited for the GIL each time", status.gil_wait),
+            ("disk_wait_seconds", "How long this node's recent writes to its disk took", status.disk_wait),
             ("lock_waiters", "Requests that wait for a lock or a permit", status.waiting),
             ("has_leader", "Whether this node knows a leader", status.leader is not None),
             ("peers", "Other members", len(status.peers)),

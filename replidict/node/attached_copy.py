@@ -326,9 +326,9 @@ class AttachedCopy(LocalNode):
         standing, machine = self.engine.standing, self.machine
         if standing is None:
             raise ReplidictError("this process is not attached to the node of this directory yet")
-        changed: dict[str, Any] = {}
+        changed: dict[str, Any] = {"gil_wait": self.gil.wait}
         if not self.engine.accepted or self.failure is not None:
-            changed = {"is_leader": False, "leader": None, "connected": ()}
+            changed |= {"is_leader": False, "leader": None, "connected": ()}
         if self.failure is not None:
             changed["role"] = "stopped"
         if self.copied:

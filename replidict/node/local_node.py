@@ -27,6 +27,7 @@ from replidict.errors import (
 from replidict.logging_thread import Logger
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
+from replidict.node.gil_monitor import GilMonitor
 from replidict.node.interfaces import ClusterTime, Consensus, Level
 from replidict.node.leases import HeldLeases
 from replidict.node.locks import LockRequests
@@ -112,6 +113,7 @@ class LocalNode(ABC):
         self.leases = HeldLeases(engine, machine, self.proposals)
         self.locks = LockRequests(engine, machine, self.proposals, self.leases)
         self.step_end = StepEnd()
+        self.gil = GilMonitor(options.switch_interval)
         self.failure: ReplidictError | None = None
         self._wake = wake
         self._calls: deque[Call[Any]] = deque()
@@ -215,6 +217,13 @@ class LocalNode(ABC):
     def is_due(self, due: float) -> bool:
         """Return whether a step is due. Called after polling for new messages. `due` is what `idle_until` last
         returned."""
+
+    def has_new_calls(self) -> bool:
+        """Whether a write or a linearizable read has been under way since this method was last called."""
+        called = self.proposals.called or self.reads.called
+        if called:
+            self.proposals.called = self.reads.called = False
+        return called
 
     def withhold_copy(self) -> None:
         """Make readers wait until `show_copy` is called."""
@@ -386,6 +395,7 @@ class Ticker(OwnThread):
             while self._abandoned:  # never end this thread in a forked child, where `threading` doesn't know about it
                 time.sleep(3600)
             self._waker.sleeping = False
+            self._node.gil.restore()
             try:
                 with ExitStack() as ends:
                     ends.callback(self._node.stop, failure)
@@ -396,7 +406,7 @@ class Ticker(OwnThread):
                 self._ended()
 
     def _step_until_it_ends(self) -> ReplidictError:
-        node, waker, engine = self._node, self._waker, self._node.engine
+        node, waker, engine, gil = self._node, self._waker, self._node.engine, self._node.gil
         poll = engine.poller.poll
         check_at = float("-inf")
         try:
@@ -404,13 +414,17 @@ class Ticker(OwnThread):
                 # Set this before checking for work, so that work that is queued after the check wakes this thread.
                 waker.sleeping = True
                 due = node.idle_until()
-                poll(max(min(due - clock(), LONGEST_PAUSE), 0.0))
+                poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
                 if self._abandoned:
                     break
                 waker.sleeping = False
                 if waker.woken or node.is_due(due):
                     waker.woken = False
+                    if gil.is_busy:  # this step already has to wait for the GIL
+                        self._note_calls()
                     node.step()
+                self._note_calls()
+                gil.tick(clock())
                 if clock() >= check_at:
                     check_at = clock() + CHECK_EVERY
                     self._check()
@@ -423,6 +437,10 @@ class Ticker(OwnThread):
                 logger.exception("%s: this node has stopped because of an internal error", engine.address)
             return _internal(error)
         return ClosedError("this ReplicatedDict is closed: open another one on the same directory")
+
+    def _note_calls(self) -> None:
+        if self._node.has_new_calls():
+            self._node.gil.on_call(clock())
 
     def _reason(self, error: StorageError | RemovedError) -> ReplidictError:
         """Return the root cause of the node's failure. An apparent disk error may have been caused by another process

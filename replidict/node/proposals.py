@@ -154,6 +154,8 @@ class Proposals:
         self._failure: ReplidictError | None = None
         self.waiting = False
         """Set when `step` may be able to send writes."""
+        self.called = False
+        """Set by each write except a lease's renewal, and reset by `LocalNode.has_new_calls`."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
         self.doubt = self.settled = object()
@@ -177,6 +179,8 @@ class Proposals:
             self._queue.appendleft(write)
         else:
             self._queue.append(write)
+            if not self.called:  # see below
+                self.called = True
         # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
         if self._failure is not None and not write.sent:
             raise_copy(self._failure)

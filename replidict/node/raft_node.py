@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from threading import get_ident
-from typing import Any, TypedDict, Unpack
+from typing import Any, NotRequired, TypedDict, Unpack
 
 from typing_extensions import override
 
@@ -40,6 +40,7 @@ class EngineArguments(TypedDict):
     rng: random.Random
     background: Background
     snapshot_directory: Path
+    leader_priority: NotRequired[int]
 
 
 class RaftNode(LocalNode):
@@ -58,7 +59,7 @@ class RaftNode(LocalNode):
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
         store.finish_edits()
-        self.engine = Engine(store=store, machine=machine, **arguments)
+        self.engine = Engine(store=store, machine=machine, gil_wait=lambda: self.gil.unaided_wait, **arguments)
         self.feature_level = FeatureLevel(self.engine)
         self.engine.release_refusal = self.feature_level.meet
         super().__init__(machine, self.engine, self.feature_level, options, wake)
@@ -71,6 +72,7 @@ class RaftNode(LocalNode):
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
+        self._calls_seen = 0
         self.engine.on_outcome = self._on_outcome
         self.engine.on_snapshot_installed = self._on_snapshot_installed
         self.engine.on_changes = self._on_changes
@@ -210,6 +212,12 @@ class RaftNode(LocalNode):
             )
 
     @override
+    def has_new_calls(self) -> bool:
+        """A member also takes part in the writes and reads of the other members."""
+        before, self._calls_seen = self._calls_seen, self.machine.revision + self.engine.read_index.served
+        return super().has_new_calls() or self._calls_seen != before
+
+    @override
     def idle_until(self) -> float:
         engine = self.engine
         self._full_step_due = due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
@@ -303,4 +311,7 @@ class RaftNode(LocalNode):
             entries_deleted=store.log.deleted_entries,
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,
+            gil_wait=self.gil.wait,
+            disk_wait=engine.handover.disk_wait,
+            leader_priority=engine.handover.priority,
         )

@@ -73,6 +73,8 @@ class Reads:
         self._term = 0  # the term in which the last read index arrived
         self.ahead = False
         """Whether readers already see the effect of the next entry (rule 4)."""
+        self.called = False
+        """Set by each read, and reset by `LocalNode.has_new_calls`."""
         self._failure: ReplidictError | None = None
 
     def submit(self, read: Read) -> None:
@@ -82,6 +84,7 @@ class Reads:
         # Check after queueing, because `stop` sets `_failure` before it fails the queued reads.
         if self._failure is not None:
             raise_copy(self._failure)
+        self.called = True
         self._wake()
 
     @property

@@ -117,6 +117,21 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
             term = entry.term
 
 
+class Fitness(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How well a node could lead (see `raft.handover`)."""
+
+    priority: Number
+    """Its `leader_priority`."""
+    delay: Seconds
+    """How long it holds up a write, by waiting for its disk and for the GIL."""
+    willing: bool
+    """False while it is closing, catching up, or resting after a handover."""
+    links: Number
+    """To how many members it is connected."""
+    handovers: Number
+    """How many recent handovers it knew of when it last handed over, including its own."""
+
+
 class AppendReply(_Message, frozen=True, tag=4):
     """Answer to `AppendEntries`, sent after everything that it acknowledges is on disk."""
 
@@ -133,6 +148,8 @@ class AppendReply(_Message, frozen=True, tag=4):
     """Whether a caller on the sender, such as a watcher, is waiting for the next commit."""
     disk_full: bool = False
     """Whether the sender's disk has no room for more values."""
+    fitness: Fitness | None = None
+    """Not sent by releases before 0.4.0."""
 
 
 class TimeoutNow(_Message, frozen=True, tag=5):

@@ -35,6 +35,7 @@ from replidict.protocol import peer_messages as msg
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, LeaderDeath, Superseded
+from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
@@ -73,6 +74,8 @@ class Engine(SyncObj):
         rng: random.Random,
         background: Background,
         snapshot_directory: Path,
+        leader_priority: int = 1,
+        gil_wait: Callable[[], float],
     ) -> None:
         """`machine` must already contain the state from `store`."""
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory)
@@ -102,6 +105,7 @@ class Engine(SyncObj):
             state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
+        self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, gil_wait)
         self.links = Links(state, outbox)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
@@ -156,6 +160,7 @@ class Engine(SyncObj):
         self.outbox.take_lost()
         self.duplicates.tick()
         self.links.tick()
+        self.handover.tick()
         self.transfer.tick()
         self.reconfiguration.tick()
         self.on_step()
@@ -181,7 +186,10 @@ class Engine(SyncObj):
                 replication.advance_commit_index()
                 if state.last_applied < state.commit_index:
                     self.apply()
+        began, commits = self.clock(), self.store.commits
         self.store.commit(state.commit_index)
+        if self.store.commits != commits:
+            self.handover.note_commit(self.clock() - began)
         if self.outbox.held:
             self.outbox.send_held()
         # No follower can have acknowledged the entries that were just written to disk, because this step was the first

@@ -58,6 +58,8 @@ class ReadIndex:
         """The callbacks of reads that are waiting for the next round to begin."""
         self.unconfirmed: list[tuple[int, int, Answer]] = []
         """(round number, read index, callback) of each read that is waiting for a majority to answer its round."""
+        self.served = 0
+        """How often this node has helped with a read on another member."""
         self._lease_ended_in = 0  # the last term in which this node told a follower to start an election
         self.lease_until = float("-inf")
         """Until this time on this node's clock, no other leader can be elected, so reads on this leader need no
@@ -130,6 +132,8 @@ class ReadIndex:
             self._elections.step_down(message.term, peer.address)
         if message.term == state.term:
             self._elections.on_leader_message()
+        if message.round:  # round 0 only announces the leader
+            self.served += 1
         reply = LeaderConfirmed(state.term, message.round)
         if state.store.term_pending:
             self._outbox.send_after_commit(peer, reply)  # the term must be on disk first
@@ -159,6 +163,7 @@ class ReadIndex:
         """Leader: answer a follower that asks for a read index."""
         state = self._state
         term, connection = state.term, peer.connections
+        self.served += 1
 
         def reply(index: int | None) -> None:
             self._outbox.answer(peer, connection, ReadIndexReply(term, message.request_id, index))

@@ -55,16 +55,23 @@ class LeadershipTransfer:
         self._held: list[bytes] = []
 
     def begin(self, target: str | None = None) -> bool:
-        """Start a transfer to `target`. If `target` is None, choose the connected voter with the highest match index.
-        Returns False if this node is not the leader, or if no suitable voter is connected."""
+        """Start a transfer to `target`. If `target` is None, choose a connected voter: one that is up to date if
+        possible, and then the one with the highest priority. Returns False if this node is not the leader, or if no
+        suitable voter is connected."""
         state = self._state
         wanted = state.members.voters if target is None else state.members.voters & {target}
         able = [peer for peer in state.peers.values() if peer.connected and peer.address in wanted]
         if not state.is_leader or not able:
             return False
-        self.target = max(able, key=lambda peer: (peer.match_index, peer.address)).address
+        self.target = max(able, key=self._rank).address
         self._deadline = state.clock() + state.options.election_timeout
         return True
+
+    def _rank(self, peer: Peer) -> tuple[bool, int, int, str]:
+        state = self._state
+        has_answered = peer.match_index > 0 and peer.heard_at > state.clock() - 2 * state.options.heartbeat
+        priority = 1 if peer.fitness is None else peer.fitness.priority
+        return has_answered and peer.match_index >= state.commit_index, priority, peer.match_index, peer.address
 
     def hold(self, command: bytes) -> None:
         """Keep a command until the transfer has ended (rule 1)."""

@@ -199,7 +199,7 @@ class Replication:
             return  # rule 1
         peer.heard_at = state.clock()
         peer.stamp = message.stamp
-        peer.disk_full = message.disk_full
+        peer.disk_full, peer.fitness = message.disk_full, message.fitness
         if message.round > self.rounds.answered.get(peer, 0):
             self.rounds.answer(peer, message.round)
         if message.digest is not None:
@@ -302,7 +302,9 @@ class Follower:
             self._verified = max(self._verified, (state.term, match_index))
             self._commit_to(message.commit_index)
             attentive = bool(message.entries) and state.attentive()
-            reply = AppendReply(state.term, True, match_index, message.round, state.clock(), digest, attentive, full)
+            reply = AppendReply(
+                state.term, True, match_index, message.round, state.clock(), digest, attentive, full, state.fitness
+            )
         self._outbox.send_after_commit(peer, reply)
 
     def on_partial_message(self, peer: Peer) -> None:

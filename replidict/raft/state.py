@@ -18,7 +18,7 @@ from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
-from replidict.protocol.peer_messages import DigestAt, Entry, LinksAre, MembersAre, Process
+from replidict.protocol.peer_messages import DigestAt, Entry, Fitness, LinksAre, MembersAre, Process
 from replidict.security import named_among
 from replidict.storage import schema
 from replidict.storage.store import Store
@@ -48,6 +48,7 @@ class Peer:
         self.connections = 0
         self.heard_at = float("-inf")  # when the leader last heard from the peer, on this node's clock
         self.stamp = 0.0  # when the peer sent its last answer, on the peer's own clock
+        self.fitness: Fitness | None = None  # from the peer's last answer to this node as the leader
         self.process = Process("")  # the process that is connected, or was connected last
         # The reports on links that were last exchanged over the current connection (see `raft.links`).
         self.report: LinksAre | None = None
@@ -284,6 +285,8 @@ class RaftState:
             MemberSet.of(store.members.index, store.members), store.log.entries_from(store.applied.index + 1, 1 << 62)
         )
         self.peers: dict[str, Peer] = {}
+        self.fitness: Fitness | None = None
+        """How well this node could lead. Written by `Handover`."""
         self.refuses_values = False
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
         # Callbacks provided by `ClockKeeper`, the cluster's clock. The leader calls `before_timed` before it appends an

@@ -334,6 +334,7 @@ class OpenNode:
         if self._abandoned:
             return
         self._closing = True
+        self.node.engine.handover.decline()
         if self._to_start.pop("threads", False):
             self._ticker.end_unstarted()
         can_wait = not in_own_thread() and not self.backups.reads_here()

@@ -107,7 +107,7 @@ class CuttingConnection(sqlite3.Connection):
     def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
         scissors.at(sql)
         cursor = super().execute(sql, *args)
-        if sql == "COMMIT":
+        if sql == "COMMIT" or (sql.startswith("INSERT") and not self.in_transaction):
             synced.note()
         scissors.at(sql, after=True)
         return cursor

@@ -227,6 +227,8 @@ class Machine:
         self.disk = self._new_disk(beginning)
         self.release = THIS
         """The release of `replidict` that the node claims to run. A change takes effect at the next start."""
+        self.leader_priority = 1
+        """A change takes effect at the next start."""
         self.removed = False
         """Whether the node has stopped with `RemovedError`."""
         self.diskless = False
@@ -338,6 +340,7 @@ class Machine:
                 rng=random.Random(f"{cluster.seed} {self.name} {self.incarnation}"),
                 background=SimulatedBackground(cluster.loop, self._job_time, lambda *job: self.before_job(*job)),
                 snapshot_directory=self.directory,
+                leader_priority=self.leader_priority,
                 wake=self.wake,
             )
         except StorageError as error:

@@ -1,0 +1,96 @@
+"""Measures how long a node's thread waits for the GIL, and shortens that wait while calls are under way.
+
+Rules:
+
+1. To take a sample, the thread sleeps for a moment and sees how late it gets the GIL back. Only as much of that delay
+   counts as the other threads of the process have spent computing, so that a loaded machine is no busy program.
+2. The program is *busy* if several recent samples lasted about a switch interval or longer. Then some thread keeps the
+   GIL until Python takes it away, which is the only case in which a shorter interval helps.
+3. In a busy program, the switch interval is lowered from the first call until `LINGER` seconds after the last one.
+"""
+
+from __future__ import annotations
+
+import _thread
+import sys
+from collections import deque
+from math import inf
+from time import process_time, sleep, thread_time
+from types import BuiltinFunctionType
+
+from replidict.machine.gil import HAS_GIL
+from replidict.node import switch_interval
+from replidict.threads import clock
+
+SAMPLE_EVERY = 0.1
+SAMPLES = 10
+"""The figures are means of this many samples, which are taken at least `SAMPLE_EVERY` seconds apart."""
+
+LONG_SAMPLES = 2
+"""The program is busy if at least this many samples were long (rule 2). One could be a garbage collection."""
+
+NAP = 0.0001
+"""How long the thread sleeps for a sample, in seconds. Another thread needs about this long to wake up."""
+
+IDLE_SHARE = 0.1
+"""If the other threads have used less than this share of a processor, the wait is taken to be 0, without a sample."""
+
+LINGER = 0.5
+"""How long the switch interval stays lowered after the last call, in seconds."""
+
+
+class GilMonitor:
+    """Any thread may read the attributes. Only the node's thread may call the methods."""
+
+    def __init__(self, lowered: float | None) -> None:
+        """`lowered` is `Options.switch_interval`."""
+        self._lowered = lowered
+        # Under gevent, the node shares a thread with the program, and the switch interval has no effect on it.
+        self._enabled = HAS_GIL and isinstance(_thread.start_new_thread, BuiltinFunctionType)
+        self._samples = deque([(0.0, 0.0)] * SAMPLES, SAMPLES)  # as `wait` and `unaided_wait`
+        self._sampled_at, self._others = -inf, 0.0
+        self.wait = 0.0
+        """How long the thread has recently waited each time it needed the GIL, in seconds."""
+        self.unaided_wait = 0.0
+        """How long it would have waited for computing threads if the switch interval had not been lowered."""
+        self.is_busy = False
+        self.restore_at = inf
+        """When `tick` will restore the switch interval."""
+
+    def on_call(self, now: float) -> None:
+        """Lower the switch interval if the program is busy, because a write or a read is under way."""
+        if self.is_busy and self._lowered is not None:
+            self.restore_at = now + LINGER
+            switch_interval.lower(self, self._lowered)
+
+    def tick(self, now: float) -> None:
+        """Take a sample and restore the switch interval, if either is due."""
+        if now >= self.restore_at:
+            self.restore()
+        if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
+            self._sample(now)
+
+    def restore(self) -> None:
+        """Restore the switch interval now. Idempotent."""
+        if self.restore_at != inf:
+            self.restore_at = inf
+            switch_interval.restore(self)
+
+    def _sample(self, now: float) -> None:
+        others = _time_of_other_threads()
+        if others - self._others < IDLE_SHARE * (now - self._sampled_at):
+            self._samples.extend([(0.0, 0.0)] * SAMPLES)
+        else:
+            interval, began = sys.getswitchinterval(), clock()
+            sleep(NAP)
+            wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
+            is_long = wait >= 0.8 * interval
+            self._samples.append((wait, wait * switch_interval.unlowered() / interval if is_long else 0.0))
+        self._sampled_at, self._others = now, others
+        self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
+        self.is_busy = sum(unaided > 0 for _, unaided in self._samples) >= LONG_SAMPLES
+
+
+def _time_of_other_threads() -> float:
+    """Return how much processor time the other threads of this process have used, in seconds."""
+    return process_time() - thread_time()

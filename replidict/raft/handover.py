@@ -1,0 +1,215 @@
+"""Moves leadership away from a slow leader, and towards the members with the highest `leader_priority`.
+
+Every write goes through the leader, so a leader with a busy interpreter or a slow disk slows down the whole cluster.
+
+Rules:
+
+1. Each follower tells the leader its `Fitness` with every acknowledgement. Release 0.3.0 doesn't, so its nodes are
+   never chosen. Nor are nodes that lag behind, are closing, have a full disk or reach fewer members than the leader.
+2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
+3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
+   slow disk must still be slow in a commit after that time, because an idle node has only old measurements.
+4. A node that has handed over, for slowness or on request, *rests*: it is not chosen for `REST` seconds. Leading may be
+   what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
+   follows the leader doesn't keep leadership moving.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping
+from enum import Enum
+from math import inf
+
+import msgspec
+
+from replidict.logging_thread import Logger
+from replidict.protocol.peer_messages import Fitness
+from replidict.raft.digest_comparison import DigestComparison
+from replidict.raft.reconfiguration import LeadershipTransfer
+from replidict.raft.state import Peer, RaftState
+
+logger = Logger(__name__)
+
+CHECK_EVERY = 0.25
+STEADY = 3.0
+"""The leader compares itself with the others every `CHECK_EVERY` seconds, and acts after `STEADY` seconds (rule 3)."""
+
+RETRY_AFTER = 10.0
+"""How long the leader waits after a transfer that failed, in seconds. Each attempt holds up writes."""
+
+REST = 60.0
+MOST_DOUBLINGS = 6
+"""The first rest lasts `REST` seconds, and the longest about an hour (rule 4)."""
+
+FORGET_AFTER = 600.0
+"""A handover is no longer recent this many seconds after the rest that followed it has ended."""
+
+COMMITS = 7
+"""The wait for the disk is the median of this many commits."""
+
+GIL_WAITS = 3
+"""About how often a node has to get the GIL back during one write."""
+
+MARGIN = 0.005
+"""A node is clearly slower than another if its delay is twice as long, plus this many seconds."""
+
+BACKLOG = 1000
+"""A follower that has more than this many committed entries left to apply is not up to date."""
+
+
+class Reason(Enum):
+    """Why a leader hands over."""
+
+    TIE_BREAKER = "it has leader_priority=0"
+    SLOW = "it is slow"
+    PRIORITY = "that member has a higher leader_priority"
+
+
+def is_clearly_slower(delay: float, other: float) -> bool:
+    """Whether the first of two delays is much longer than the second."""
+    return delay > 2 * other + MARGIN
+
+
+def choose(own: Fitness, others: Mapping[str, Fitness]) -> tuple[str, Reason] | None:
+    """Return the address of the voter that should take over from the leader, and why. None if the leader should
+    stay."""
+    able = {address: each for address, each in others.items() if each.priority} or ({} if own.priority else others)
+    if not able:
+        return None
+    fastest = min(each.delay for each in able.values())
+    fast = [address for address, each in able.items() if not is_clearly_slower(each.delay, fastest)]
+    address = max(sorted(fast), key=lambda address: (able[address].priority, -able[address].delay))
+    best = able[address]
+    if best.priority and not own.priority:
+        return address, Reason.TIE_BREAKER
+    if is_clearly_slower(own.delay, best.delay):
+        return address, Reason.SLOW
+    # Leave a gap to "clearly slower", or the next leader might hand over again at once.
+    if best.priority > own.priority and not is_clearly_slower(1.5 * best.delay, own.delay):
+        return address, Reason.PRIORITY
+    return None
+
+
+class Handover:
+    """Keeps this node's `Fitness` up to date and, on the leader, starts automatic transfers."""
+
+    def __init__(
+        self,
+        state: RaftState,
+        transfer: LeadershipTransfer,
+        digest_comparison: DigestComparison,
+        priority: int,
+        gil_wait: Callable[[], float],
+    ) -> None:
+        """`gil_wait` returns how long this node waits for the program's computing threads, in seconds."""
+        self._state, self._transfer, self._digest_comparison = state, transfer, digest_comparison
+        self.priority, self._gil_wait = priority, gil_wait
+        self._commit_times = deque([0.0] * COMMITS, COMMITS)
+        self._last_commit_at = -inf
+        self._closing = False
+        self._check_at = self._retry_at = self._rest_until = -inf
+        self._handovers = 0  # how many recent handovers this node knew of when it last handed over, with its own
+        self._committed = 0  # the commit index at the previous check
+        self._pending: tuple[Reason, float] | None = None  # a reason for a transfer, and when it will be steady
+        self._begun_for: Reason | None = None  # the reason for the transfer in progress; None if it was requested
+
+    def note_commit(self, seconds: float) -> None:
+        """Record how long a commit to this node's disk took."""
+        self._commit_times.append(seconds)
+        self._last_commit_at = self._state.clock()
+
+    @property
+    def disk_wait(self) -> float:
+        """How long this node's recent commits took, in seconds. Any thread may read this."""
+        return sorted(self._commit_times.copy())[COMMITS // 2]
+
+    def decline(self) -> None:
+        """Ask not to be chosen any more, because this node is closing. Any thread may call this."""
+        self._closing = True
+        if (fitness := self._state.fitness) is not None:
+            self._state.fitness = msgspec.structs.replace(fitness, willing=False)
+
+    def tick(self) -> None:
+        """Do what is due. Call this before `LeadershipTransfer.tick`, which forgets a transfer that has ended."""
+        state = self._state
+        now = state.clock()
+        if self._transfer.target is None:
+            self._begun_for = None
+        elif not state.is_leader:
+            self._on_handed_over(now)
+        if now >= self._check_at:
+            self._check_at = now + CHECK_EVERY
+            state.fitness = own = self._fitness(now)
+            self._consider(own, now)
+            self._committed = state.commit_index
+
+    def _on_handed_over(self, now: float) -> None:
+        self._check_at = self._retry_at = -inf
+        if self._begun_for in (None, Reason.SLOW):
+            known = [peer.fitness.handovers for peer in self._state.peers.values() if peer.fitness is not None]
+            before = min(max([self._handovers, *known]), MOST_DOUBLINGS)
+            self._handovers, self._rest_until = before + 1, now + REST * 2**before
+
+    def _fitness(self, now: float) -> Fitness:
+        state = self._state
+        if now >= self._rest_until + FORGET_AFTER:
+            self._handovers = 0
+        return Fitness(
+            priority=self.priority,
+            delay=self.disk_wait + GIL_WAITS * self._gil_wait(),
+            willing=not self._closing
+            and now >= self._rest_until
+            and state.commit_index - state.last_applied <= BACKLOG,
+            links=sum(peer.connected for peer in state.peers.values()),
+            handovers=self._handovers,
+        )
+
+    def _consider(self, own: Fitness, now: float) -> None:
+        """Leader: start a transfer if there has been a reason for long enough (rule 3)."""
+        state = self._state
+        may_begin = state.is_leader and state.committed_in_term and self._transfer.target is None
+        others = {
+            peer.address: peer.fitness
+            for peer in state.peers.values()
+            if may_begin and peer.fitness is not None and self._is_healthy(peer, peer.fitness, own, now)
+        }
+        if (chosen := choose(own, others)) is None:
+            self._pending = None
+            return
+        address, reason = chosen
+        if self._pending is None or self._pending[0] is not reason:
+            self._pending = reason, now + (0.0 if reason is Reason.TIE_BREAKER else STEADY)
+        steady_at = self._pending[1]
+        if now < max(steady_at, self._retry_at):
+            return
+        why = self._why_slow(others[address], steady_at) if reason is Reason.SLOW else reason.value
+        if why is not None and self._transfer.begin(address):
+            self._pending, self._begun_for, self._retry_at = None, reason, now + RETRY_AFTER
+            level = logging.WARNING if reason is Reason.SLOW else logging.INFO
+            logger.log(level, "%s: hands leadership over to %s, because %s", state.address, address, why)
+
+    def _why_slow(self, other: Fitness, steady_at: float) -> str | None:
+        """Return what makes this node slower than another, or None if only old commits say so (rule 3)."""
+        gil_wait, disk_wait = self._gil_wait(), self.disk_wait
+        # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
+        if disk_wait <= GIL_WAITS * gil_wait:
+            return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.3g} ms at a time"
+        if self._last_commit_at >= steady_at and is_clearly_slower(self._commit_times[-1], other.delay):
+            return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.3g} ms to sync a write"
+        return None
+
+    def _is_healthy(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:
+        """Whether a peer may be chosen (rule 1)."""
+        state = self._state
+        return (
+            fitness.willing
+            and fitness.links >= own.links
+            and peer.address in state.members.voters
+            and peer.connected
+            and peer.heard_at > now - state.options.election_timeout
+            and peer.match_index >= self._committed
+            and not peer.disk_full
+            and peer.address not in self._digest_comparison.differing
+        )

@@ -1,0 +1,195 @@
+"""Leadership moves away from a slow leader and towards high priorities, and doesn't keep moving."""
+
+from contextlib import contextmanager
+from itertools import count
+from statistics import median
+
+import pytest
+
+from replidict.options import Options
+from replidict.protocol.peer_messages import TransferTo
+from replidict.raft.handover import REST
+from tests.simulator.member_scenarios import change
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, leader, put, until
+
+pytestmark = pytest.mark.simulated
+
+NUMBERS = count()
+"""The simulator wants each value to be written once."""
+
+SLOW_DISK = 300
+"""A sync then takes about 300 ms."""
+
+
+@contextmanager
+def started(priorities=(1, 1, 1), seed=1):
+    """Yield a cluster that has a leader, and its machines."""
+    with new_cluster(seed, len(priorities), Options()) as cluster:
+        machines = list(cluster.machines.values())
+        for machine, priority in zip(machines, priorities, strict=True):
+            machine.leader_priority = priority
+        cluster.start()
+        a_leader(cluster)
+        yield cluster, machines
+
+
+def compute(machine, when=lambda node: True):
+    """Let a thread compute in the machine's program while `when` is true: each step waits 5 ms for the GIL."""
+
+    def wait(node):
+        node.gil.unaided_wait = 0.005 if when(node) else 0.0
+        machine.lag += node.gil.unaided_wait
+
+    machine.before_step = wait
+
+
+def slow_disk(machine):
+    machine.slowness = SLOW_DISK
+
+
+def write_times(cluster, machine, seconds, pause=0.2):
+    """Write on a machine for a while, and return how long each write took."""
+    times, end = [], cluster.loop.now + seconds
+    while (began := cluster.loop.now) < end:
+        write = put(machine, next(NUMBERS))
+        until(cluster, lambda write=write: write.answered, "a write")
+        assert write.error is None
+        times.append(cluster.loop.now - began)
+        cluster.loop.run_until(cluster.loop.now + pause)
+    return times
+
+
+def term(cluster):
+    return a_leader(cluster).node.engine.state.term
+
+
+def others(machines, *excluded):
+    return [machine for machine in machines if machine not in excluded]
+
+
+@pytest.mark.parametrize(("slow_down", "why"), [(compute, "keep the GIL for 5 ms"), (slow_disk, "its disk takes")])
+def test_a_slow_leader_hands_over(slow_down, why, caplog):
+    """Ten seconds later, writes on the other members take at most twice their usual time, and the log says why."""
+    with started() as (cluster, machines):
+        first = a_leader(cluster)
+        writer = others(machines, first)[0]
+        usual = median(write_times(cluster, writer, 3))
+        slow_down(first)
+        with caplog.at_level("WARNING", "replidict"):
+            write_times(cluster, writer, 10)
+        assert median(write_times(cluster, writer, 3)) <= 2 * usual
+        assert leader(cluster) is not first
+    assert [each for each in caplog.messages if "hands leadership over" in each and why in each]
+
+
+def test_a_short_hiccup_moves_nothing():
+    """That holds even if the slow commits were the last ones, so that they remain the most recent."""
+    with started() as (cluster, _):
+        first, before = a_leader(cluster), term(cluster)
+        first.slowness = 100
+        for _ in range(7):
+            write_times(cluster, first, 0.001, pause=0.11)
+        first.slowness = 1
+        cluster.loop.run_until(cluster.loop.now + 20)
+        assert term(cluster) == before
+
+
+def test_equally_slow_members_stay():
+    """Ten minutes in which all programs are busy cause no transfer."""
+    with started() as (cluster, machines):
+        before = term(cluster)
+        for machine in machines:
+            compute(machine)
+        write_times(cluster, machines[0], 600, pause=2)
+        assert term(cluster) == before
+
+
+def test_a_load_that_follows_the_leader_moves_it_seldom():
+    """Ten minutes cause only a handful of transfers."""
+    with started() as (cluster, machines):
+        before = term(cluster)
+        for machine in machines:
+            compute(machine, lambda node: node.engine.state.is_leader)
+        write_times(cluster, machines[0], 600, pause=2)
+        assert 2 <= term(cluster) - before <= 5
+
+
+@pytest.mark.parametrize("best", range(3))
+def test_the_highest_priority_leads(best):
+    """It also takes over again after a restart."""
+    with started([5 if number == best else 1 for number in range(3)]) as (cluster, machines):
+        until(cluster, lambda: leader(cluster) is machines[best], "the highest priority leads")
+        machines[best].crash()
+        a_leader(cluster)
+        machines[best].start()
+        until(cluster, lambda: leader(cluster) is machines[best], "it leads again")
+        before = term(cluster)
+        cluster.loop.run_until(cluster.loop.now + 15)
+        assert term(cluster) == before
+
+
+def test_speed_beats_priority():
+    """The preferred node gets leadership back only when it is fast again."""
+    with started([5, 1, 1]) as (cluster, (preferred, *_)):
+        until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
+        compute(preferred)
+        until(cluster, lambda: leader(cluster) not in (None, preferred), "it hands over")
+        before = term(cluster)
+        cluster.loop.run_until(cluster.loop.now + REST + 15)
+        assert term(cluster) == before
+        compute(preferred, lambda node: False)
+        until(cluster, lambda: leader(cluster) is preferred, "it leads again")
+
+
+def test_priority_0_beats_speed():
+    """A tie-breaker hands over even to a slow node, and doesn't get leadership back."""
+    with started([0, 1, 1]) as (cluster, (tie_breaker, *rest)):
+        for machine in rest:
+            compute(machine)
+        until(cluster, lambda: leader(cluster) in rest, "another node leads")
+        first = a_leader(cluster)
+        change(first, TransferTo(tie_breaker.address))
+        until(cluster, lambda: leader(cluster) is tie_breaker, "the tie-breaker leads")
+        until(cluster, lambda: leader(cluster) in others(rest, first), "it hands over", 1.5)
+        before = term(cluster)
+        cluster.loop.run_until(cluster.loop.now + 15)
+        assert term(cluster) == before
+
+
+def test_a_node_rests_after_a_requested_transfer():
+    """Despite its priority, it gets no automatic transfer for a minute, and for two after the next request."""
+    with started([5, 1, 1]) as (cluster, (preferred, *_)):
+        for rest in (REST, 2 * REST):
+            until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
+            a_leader(cluster)
+            change(preferred, TransferTo())
+            until(cluster, lambda: leader(cluster) not in (None, preferred), "another node leads")
+            before = term(cluster)
+            cluster.loop.run_until(cluster.loop.now + rest - 1)
+            assert term(cluster) == before and leader(cluster) is not preferred
+        until(cluster, lambda: leader(cluster) is preferred, "it leads again")
+
+
+def closing(cluster, machine, third):
+    machine.node.engine.handover.decline()
+
+
+def cut_off_from_the_third(cluster, machine, third):
+    cluster.network.refuse_between([frozenset((machine.address, third.address))])
+
+
+def paused(cluster, machine, third):
+    machine.pause()
+
+
+@pytest.mark.parametrize("spoil", [closing, cut_off_from_the_third, paused])
+def test_an_unfit_node_is_never_chosen(spoil):
+    """A slow leader stays if the only node that could take over is closing, paused, or can't reach all members."""
+    with started([1, 1, 0]) as (cluster, machines):
+        until(cluster, lambda: leader(cluster) in machines[:2], "no tie-breaker leads")
+        first, before = a_leader(cluster), term(cluster)
+        spoil(cluster, *others(machines, first))
+        compute(first)
+        assert max(write_times(cluster, first, 15)) < 0.2, "no attempt holds up writes"
+        assert leader(cluster) is first and first.node.engine.state.term == before
