@@ -142,14 +142,14 @@ def a_voter_is_true_after_a_restart(cluster: Cluster) -> None:
     """A voter that has just restarted refuses to vote, because the leader's lease may rely on what it acknowledged
     before."""
     first, deaf, voter = _cut_off_from_its_leader(cluster)
+    until(cluster, lambda: deaf.node is not None and deaf.node.engine.state.leader is None, "it asks for votes")
+    cluster.network.block([(first.address, voter.address)], give_up=False)  # or the voter would hear from the leader
     for _ in range(5):
-        assert deaf.node is not None
-        due = deaf.true_time(deaf.node.engine.elections.next_deadline())
-        cluster.loop.run_until(due - 0.12)
         voter.crash()
         voter.start()
-        cluster.loop.run_until(due + 0.1)
-        _still_leads(first, deaf)
+        cluster.loop.run_until(cluster.loop.now + 0.9 * cluster.options.election_timeout)
+        if leader(cluster) is deaf:
+            raise Violation("manners", f"{voter.address} has voted for {deaf.address} right after its restart")
 
 
 def a_lease_ends_with_a_transfer(cluster: Cluster) -> None:
