@@ -11,8 +11,14 @@ STRUCTURE := tests/test_architecture.py
 
 .PHONY: demo test test-real test-simulated test-slow lint simulate docs release foreign-suites windows clean
 
-demo: $(READY)
+demo: $(VENV)/.demo
 	$(BIN)/python -m examples.demo
+
+# The demo needs nothing but the package itself.
+$(VENV)/.demo: pyproject.toml
+	$(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+	touch $@
 
 test: $(READY) lint
 	$(MAKE) --jobs=2 --output-sync=target test-real test-simulated

@@ -3,7 +3,9 @@ site_name: replidict
 site_description: A Python dict that survives the loss of the machine it runs on.
 use_directory_urls: false # so that the site can be read from the disk, too
 strict: true
-exclude_docs: _griffe/
+exclude_docs: |
+  _griffe/
+  _hooks/
 
 theme:
   name: material
@@ -26,32 +28,42 @@ theme:
       primary: indigo
       toggle: { icon: material/weather-sunny, name: Light }
 
+extra_css: [extra.css]
+hooks: [docs/_hooks/example_sources.py]
+
 nav:
   - Home: index.md
-  - Tutorial:
+  - Get started:
       - tutorial.md
-      - What the demo shows: demo.md
+      - setups.md
+      - fastapi.md
       - examples.md
-      - Coming from another store: coming-from.md
-  - How to:
-      - Read and write: reading-and-writing.md
-      - Watch: watching.md
-      - Streams and queues: queues.md
-      - Expiry, leases, locks, leaders: coordination.md
-      - asyncio: asyncio.md
+      - demo.md
+      - coming-from.md
+  - Use:
+      - reading-and-writing.md
+      - watching.md
+      - queues.md
+      - coordination.md
+      - asyncio.md
       - Several processes: processes.md
-      - Test your program: testing.md
+      - errors.md
+      - logging.md
+      - testing.md
+  - Integrate:
       - Integrations: integrations.md
       - Flask and cachelib: cachelib.md
       - Rate limits: rate-limits.md
       - FastMCP: fastmcp.md
-      - Errors: errors.md
-      - Options: options.md
-      - Security: security.md
-      - Members: members.md
-      - Backups: backup.md
+      - http.md
+  - Operate:
+      - operations.md
+      - The command: command.md
+      - members.md
+      - backup.md
+      - security.md
+      - options.md
       - Containers: containers.md
-      - Runbook: operations.md
   - Reference:
       - replidict: reference/replidict.md
       - Errors: reference/errors.md
@@ -59,16 +71,14 @@ nav:
       - replidict.testing: reference/testing.md
       - replidict.http: reference/http.md
       - replidict.contrib: reference/contrib.md
-      - The command: command.md
-      - HTTP: http.md
-  - Explanation:
-      - Limits: limits.md
-      - Scale: scale.md
+  - Understand:
+      - limits.md
+      - scale.md
       - How it works: design.md
-      - Where the time goes: performance.md
-      - Benchmarks: benchmarks.md
-      - The simulator: simulation.md
-      - Campaigns: campaigns.md
+      - Performance: performance.md
+      - benchmarks.md
+      - simulation.md
+      - chaos-tests.md
       - glossary.md
 
 plugins:

@@ -272,21 +272,21 @@ def keys(number: int) -> list[object]:
 
 ROWS: dict[str, tuple[str, Callable[[], Iterator[list[object]]]]] = {
     "area": (
-        "Voters; Round trip; heartbeat, election_timeout; Write on the leader; Write elsewhere; "
-        "Linearizable read on the leader; Elsewhere; Elections in 5 minutes; Leader killed: median, longest; "
-        "Without power: median, longest",
+        "Voters; Round trip; heartbeat, election_timeout; Write on the leader; Write on a follower; "
+        "Linearizable read on the leader; On a follower; Elections in 5 minutes; Leader killed: median, longest; "
+        "Power cut: median, longest",
         lambda: (area(voters, trip) for voters, trip in ((3, 0.02), (3, 0.08), (5, 0.08), (3, 0.2), (7, 0.2))),
     ),
     "readers": (
-        "Readers; Write; Messages a write; Python on the leader a write; Idle; Behind after a second",
+        "Replicas; Write latency; Messages per write; Leader CPU per write; Idle CPU; Lag after a second",
         lambda: map(readers, (0, 10, 100)),
     ),
     "watches": (
-        "Watches; A write without; With watches of other keys; What all watch, for each of them; Memory of each",
+        "Watches; Write, no watches; Write, watches on other keys; Cost per matching watch; Memory per watch",
         lambda: map(watches, (100, 10_000)),
     ),
     "keys": (
-        "Keys; Memory after a restart; a key; Snapshot; a key",
+        "Keys; Memory after a restart; Per key; Snapshot size; Per key",
         lambda: map(keys, (100_000, 1_000_000)),
     ),
 }  # fmt: skip

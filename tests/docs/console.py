@@ -119,9 +119,9 @@ class Shell:
             self._process.stdout.close()
 
 
-def free_ports(page: str) -> dict[str, str]:
-    """Choose a free port for each port of the page, in the same order, because members are sorted by address."""
-    ports = sorted({port for step in steps_of(page) for port in PORT.findall(step.command)})
+def free_ports(commands: str) -> dict[str, str]:
+    """Choose a free port for each port in the commands, in the same order, because members are sorted by address."""
+    ports = sorted(set(PORT.findall(commands)))
     free = free_addresses(len(ports), OWN_PORTS)
     return dict(zip(ports, sorted(each.rpartition(":")[2] for each in free), strict=True))
 
@@ -147,8 +147,9 @@ def perform(bash: Shell, step: Step) -> str:
 def check(path: Path, directory: Path) -> None:
     """Run a page, and check that each command prints what the page says."""
     page = path.read_text()
-    with closing(Shell(directory, free_ports(page))) as bash:
-        for step in steps_of(page):
+    steps = steps_of(page)
+    with closing(Shell(directory, free_ports(" ".join(step.command for step in steps)))) as bash:
+        for step in steps:
             said = perform(bash, step)
             line = page.count("\n", 0, step.start)
             assert form(said) == form(step.expected), f"{path.name}:{line}: $ {step.command}\n{said}"

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import doctest
+import io
+import logging
 import re
 import subprocess
 import sys
+from contextlib import redirect_stdout
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -24,22 +28,44 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 
+def run_examples(text: str, name: str) -> None:
+    """Run the Python blocks of a page in order, and compare what they print with the page. "..." matches anything."""
+    namespace: dict[str, Any] = {"__name__": Path(name).stem}
+    for line, source, output in python_blocks(text):
+        with redirect_stdout(io.StringIO()) as printed:
+            exec(compile("\n" * line + source, name, "exec"), namespace)
+        if output is not None:
+            matches = doctest.OutputChecker().check_output(output, printed.getvalue(), doctest.ELLIPSIS)
+            assert matches, f"{name}:{line} printed:\n{printed.getvalue()}"
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_python_blocks_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The Python blocks of a page run in order, and all their assertions hold."""
+    """The Python blocks of a page run in order, their assertions hold, and they print what the page shows."""
     monkeypatch.chdir(tmp_path)
-    namespace: dict[str, Any] = {"__name__": page.stem}
+    logger = logging.getLogger("replidict")  # a page may configure it
+    monkeypatch.setattr(logger, "handlers", [*logger.handlers])
+    level = logger.level
     try:
-        for line, source in python_blocks(page.read_text()):
-            exec(compile("\n" * line + source, str(page), "exec"), namespace)
+        run_examples(page.read_text(), str(page))
     finally:
         close_all()  # as at exit
+        logger.setLevel(level)
+
+
+def test_wrong_output_is_noticed() -> None:
+    """An example that prints something else than its page shows fails."""
+    page = '```python\nprint("one", 1 + 1)\n```\n\n```text title="Output"\n{}\n```\n'
+    run_examples(page.format("one 2"), "page")
+    run_examples(page.format("one ..."), "page")
+    with pytest.raises(AssertionError, match="one 2"):
+        run_examples(page.format("one 3"), "page")
 
 
 def test_python_blocks_are_found() -> None:
     """The pattern matches the blocks, so the other tests don't pass for lack of any."""
-    assert len(python_blocks((ROOT / "README.md").read_text())) == 1
-    assert len(python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
+    assert len(python_blocks((ROOT / "README.md").read_text())) == 2
+    assert sum(block.output is not None for block in python_blocks((ROOT / "docs" / "tutorial.md").read_text())) >= 8
 
 
 def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
@@ -71,9 +97,10 @@ def test_the_program_for_three_machines_runs(tmp_path: Path) -> None:
 
 
 def test_readme_starts_with_the_two_commands() -> None:
-    """The first commands in the README are those that demonstrate the project and test it."""
-    commands = re.findall(r"^```console\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-    assert [line.split("#")[0].split() for line in commands[0].splitlines()] == [["make", "demo"], ["make", "test"]]
+    """The first commands in the README install the project, demonstrate it and test it."""
+    install, others, *_ = re.findall(r"^```sh\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    assert "pip install" in install
+    assert others.splitlines() == ["make demo", "make test"]
 
 
 def test_readme_is_short() -> None:

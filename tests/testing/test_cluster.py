@@ -53,7 +53,7 @@ def test_the_tests_of_a_user_pass(tmp_path: Path) -> None:
     here, temporary = tmp_path / "project", tmp_path / "temporary"
     here.mkdir()
     temporary.mkdir()
-    blocks = [each for _, each in python_blocks(PAGE) if "def test_" in each]
+    blocks = [block.source for block in python_blocks(PAGE) if "def test_" in block.source]
     (here / "test_shop.py").write_text("\n".join([USER_TESTS.read_text(), *blocks]))
     command = [sys.executable, "-m", "pytest", "-q", "-n2", "-Werror", "-pno:cacheprovider", "--rootdir", str(here)]
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "PYTHONWARN"))}
