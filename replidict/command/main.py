@@ -50,6 +50,10 @@ logger = logging.getLogger(__name__)
 @click.option("--join", metavar="HOST:PORT", help="Join this member's cluster on the first start.")
 @click.option("--no-vote", is_flag=True, help="With --join: never count towards a majority.")
 @click.option(
+    "--leader-priority", type=click.IntRange(0), default=1, show_default=True, metavar="N",
+    help="The highest priority leads; 0 only votes.",
+)  # fmt: skip
+@click.option(
     "--heartbeat", default=Options.heartbeat, show_default=True, metavar="SECONDS", help="Time between heartbeats."
 )
 @click.option(
@@ -68,6 +72,7 @@ def serve(
     peers: tuple[str, ...],
     join: str | None,
     no_vote: bool,
+    leader_priority: int,
     heartbeat: float,
     election_timeout: float,
     protection: Protection,
@@ -99,7 +104,7 @@ def serve(
     except ModuleNotFoundError as error:
         raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
     options = Options(heartbeat=heartbeat, election_timeout=election_timeout)
-    node = {"address": addr, "listen": listen, **protection, **entering}
+    node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     server.run(name, directory, http, http_token_file, options, node)
 
 

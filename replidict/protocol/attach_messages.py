@@ -62,6 +62,7 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     options: Options
     own_codec: bool
     """Whether the program has its own `codec=`, which the node process must ask a program to run."""
+    leader_priority: int = 1
 
     @property
     def security(self) -> SecuritySettings:

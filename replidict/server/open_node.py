@@ -209,6 +209,7 @@ class OpenNode:
                 rng=random.Random(),
                 background=Workers(f"{OWN_THREADS}snapshot", 1),
                 snapshot_directory=directory.path,
+                leader_priority=settings.leader_priority,
                 wake=self._wake,
             )
             self.address, self.path = store.identity.address, directory.path
