@@ -54,7 +54,7 @@ class CoordinationState:
         leases, rested = [], []
         for kind, number in due:
             if kind is Kind.KEY:
-                keys[self.leases.mortal[number].key] = None
+                keys[self.leases.expiring[number].key] = None
             elif kind is Kind.JOB:
                 rested.append(number)
             else:
@@ -92,10 +92,10 @@ class CoordinationState:
 
     def forget_keys(self, positions: Iterable[int]) -> None:
         """Forget the expiry and the jobs of keys that were removed."""
-        if self.leases.mortal or self.queues.jobs:
-            mortal, jobs = self.leases.mortal, self.queues.jobs
+        if self.leases.expiring or self.queues.jobs:
+            expiring, jobs = self.leases.expiring, self.queues.jobs
             for position in positions:
-                if position in mortal:
+                if position in expiring:
                     self.leases.detach(position)
                 if position in jobs:
                     self.queues.forget(position)
@@ -137,8 +137,8 @@ class CoordinationState:
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
         locks.load(_named("lock:", rows), token)
         queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows), items)
-        mortal = any(name.startswith("deadline:") for name in rows)
-        keys = {item.position: key for key, item in items.items()} if mortal else {}
+        expiring = any(name.startswith("deadline:") for name in rows)
+        keys = {item.position: key for key, item in items.items()} if expiring else {}
         leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues

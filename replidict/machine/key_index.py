@@ -72,12 +72,12 @@ class KeyIndex:
         after: str | None,
         limit: int | None,
         reverse: bool = False,
-        patience: float = READER_TIMEOUT,
+        timeout: float = READER_TIMEOUT,
     ) -> list[str] | None:
         """Return up to `limit` str keys that begin with `prefix`, in ascending order, starting after the key `after`.
         With `reverse`, the order is descending, and only keys that sort before `after` are returned.
 
-        Returns None if another reader does not finish within `patience` seconds.
+        Returns None if another reader does not finish within `timeout` seconds.
         """
         first, behind, inclusive = prefix, prefix_end(prefix), True
         if after is not None and reverse:
@@ -85,7 +85,7 @@ class KeyIndex:
         elif after is not None and after >= prefix:
             first, inclusive = after, False
         return self._read(
-            lambda: list(islice(self._texts.irange(first, behind, (inclusive, False), reverse), limit)), patience
+            lambda: list(islice(self._texts.irange(first, behind, (inclusive, False), reverse), limit)), timeout
         )
 
     def count(self, prefix: str) -> int | None:
@@ -103,8 +103,8 @@ class KeyIndex:
         None if another reader does not finish in time."""
         return self._read(lambda: list(islice(self._others.irange(after, inclusive=(False, False)), limit)))
 
-    def _read(self, read: Callable[[], Read], patience: float = READER_TIMEOUT) -> Read | None:
-        if not self._reading.acquire(timeout=patience):
+    def _read(self, read: Callable[[], Read], timeout: float = READER_TIMEOUT) -> Read | None:
+        if not self._reading.acquire(timeout=timeout):
             return None
         try:
             while self._queue:
@@ -123,18 +123,18 @@ class KeyIndex:
 
 def prefix_end(prefix: str) -> str | None:
     """Return the first str that sorts after every str with this prefix, or None if there is no such str."""
-    kept = prefix.rstrip(LAST)
-    return kept[:-1] + chr(ord(kept[-1]) + 1) if kept else None
+    stem = prefix.rstrip(LAST)
+    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None
 
 
 def _sorted_list(keys: Iterable[Ordered]) -> SortedList[Ordered]:
     """Like `SortedList(keys)`, but in steps instead of one call."""
-    found: Any = SortedList()
-    keys = _in_order(keys)
-    found._lists = [*_in_parts(keys, found._load)]
-    found._maxes = [part[-1] for part in found._lists]
-    found._len = sum(map(len, found._lists))
-    return found  # type: ignore[no-any-return]
+    found: SortedList[Ordered] = SortedList()
+    for count, key in enumerate(_in_order(keys), 1):  # adding at the end is fastest
+        found.add(key)
+        if not count % SORT_AT_ONCE:
+            yield_gil()
+    return found
 
 
 def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:
@@ -142,12 +142,3 @@ def _in_order(keys: Iterable[Ordered]) -> Iterator[Ordered]:
     keys = iter(keys)
     # Use tuples, not lists: the garbage collector scans a tuple of str only once, but scans a list repeatedly.
     return heapq.merge(*iter(lambda: tuple(sorted(islice(keys, SORT_AT_ONCE))), ()))
-
-
-def _in_parts(found: Iterable[Read], size: int) -> Iterator[list[Read]]:
-    """Yield lists of up to `size` elements."""
-    found = iter(found)
-    while part := [*islice(found, size)]:
-        yield part
-        if len(part) == size:
-            yield_gil()

@@ -9,8 +9,8 @@ Rules:
 2. `revision` is increased before a log entry changes anything that readers see. `settled` is set to the same number
    when all changes of the entry are done.
 3. Copying a large map would hold the GIL for so long that a leader could lose its followers. So readers get a
-   `Moment` instead, which keeps the old items of keys that change. A large map is copied only after `TRIES` failed
-   attempts to get a `Moment`.
+   `FrozenView` instead, which keeps the old items of keys that change. A large map is copied only after `TRIES` failed
+   attempts to get a `FrozenView`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""
 
 
-class Moment(Mapping[Hashable, "Item"]):
+class FrozenView(Mapping[Hashable, "Item"]):
     """A point-in-time view of a large map that may continue to change. Thread-safe."""
 
     def __init__(self, items: dict[Hashable, Item], plain: bool) -> None:
@@ -54,7 +54,7 @@ class Moment(Mapping[Hashable, "Item"]):
             self._moved = True
 
     def hide(self, places: Iterable[Hashable]) -> None:
-        """Exclude these keys from this `Moment`. Call this before the first read."""
+        """Exclude these keys from this `FrozenView`. Call this before the first read."""
         for where in places:
             self.keep(where, None, False)
             self._count -= 1
@@ -142,9 +142,9 @@ class Moment(Mapping[Hashable, "Item"]):
 
 
 class _Pairs(ItemsView[Hashable, "Item"]):
-    """The items view of a `Moment`. Unlike a plain `ItemsView`, it does not have to look up each key."""
+    """The items view of a `FrozenView`. Unlike a plain `ItemsView`, it does not have to look up each key."""
 
-    _mapping: Moment
+    _mapping: FrozenView
 
     @override
     def __iter__(self) -> Iterator[tuple[Hashable, Item]]:
@@ -154,23 +154,23 @@ class _Pairs(ItemsView[Hashable, "Item"]):
         return self._mapping.pairs(backwards=True)
 
 
-class Moments(dict[int, "weakref.ref[Moment]"]):
-    """Every `Moment` of one map that is still being read."""
+class FrozenViews(dict[int, "weakref.ref[FrozenView]"]):
+    """Every `FrozenView` of one map that is still being read."""
 
-    def begin(self, items: dict[Hashable, Item], plain: bool) -> Moment:
-        """Return a new `Moment`. The caller must check afterwards that no change was in progress."""
-        moment = Moment(items, plain)
-        self[id(moment)] = weakref.ref(moment)
-        return moment
+    def begin(self, items: dict[Hashable, Item], plain: bool) -> FrozenView:
+        """Return a new `FrozenView`. The caller must check afterwards that no change was in progress."""
+        view = FrozenView(items, plain)
+        self[id(view)] = weakref.ref(view)
+        return view
 
     def keep(self, where: Hashable, present: Item | None, following: Item | None) -> None:
-        """Make each `Moment` save the current item of a key that is about to change."""
+        """Make each `FrozenView` save the current item of a key that is about to change."""
         stays = present is not None and following is not None and present.position == following.position
         for number, reference in list(self.items()):
-            if (moment := reference()) is None:
+            if (view := reference()) is None:
                 self.pop(number, None)
             else:
-                moment.keep(where, present, stays)
+                view.keep(where, present, stays)
 
 
 def _delegate(name: str) -> Any:
@@ -264,9 +264,9 @@ class _Under(Mapping[Hashable, None]):
 
 COPY_AT_ONCE = 100_000 if HAS_GIL else -1
 """A map with at most this many keys is copied in one call, which takes a few milliseconds. Without the GIL (Python
-3.14t), other threads could change the map during the call, so even a small map is read through a `Moment`."""
+3.14t), other threads could change the map during the call, so even a small map is read through a `FrozenView`."""
 TRIES = 50
-"""How many times a reader tries to get a `Moment` before it copies the map."""
+"""How many times a reader tries to get a `FrozenView` before it copies the map."""
 
 
 def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
@@ -294,7 +294,7 @@ class KeyMap:
         self._max_clear_events = max_clear_events
         self._events: list[KeyChange] = []
         self._earlier_events: list[Sequence[KeyChange]] = []  # chunks that precede `_events`; the last is a `Removal`
-        self._moments = Moments()
+        self._views = FrozenViews()
         self._moves = 0  # increased after `readable` becomes an `Overlay`, but before `items` changes
         self._progress = partial(attrgetter("revision", "_moves", "readable"), self)
 
@@ -312,34 +312,34 @@ class KeyMap:
 
     def copy(self) -> Mapping[Hashable, Item]:
         """Return a consistent snapshot of all items, in insertion order."""
-        while (moment := self._large_moment()) is None:
+        while (view := self._frozen_view()) is None:
             if (copied := self._copy()) is not None:
                 return copied
-        return moment
+        return view
 
     def pairs(self) -> ItemsView[Hashable, Item]:
         """Return all items in order. Only the thread that changes the map may call this, and only between changes.
         Like `items`, the result may contain the places of keys instead of the keys (see `equality`)."""
-        return (self._large_moment(hide=False) or self.items.copy()).items()
+        return (self._frozen_view(hide=False) or self.items.copy()).items()
 
-    def _large_moment(self, *, hide: bool = True) -> Moment | None:
-        """Return a `Moment` (rule 3), or None if the map is small or every attempt found a change in progress.
+    def _frozen_view(self, *, hide: bool = True) -> FrozenView | None:
+        """Return a `FrozenView` (rule 3), or None if the map is small or every attempt found a change in progress.
 
-        With `hide`, the `Moment` leaves out the keys that are hidden from readers.
+        With `hide`, the `FrozenView` leaves out the keys that are hidden from readers.
         """
         for _ in range(TRIES):
-            items, moments, settled = self.items, self._moments, self.settled
+            items, views, settled = self.items, self._views, self.settled
             if len(items) <= COPY_AT_ONCE:
                 return None
             readable = self.readable
             if (readable is items or type(readable) is Hiding) and self.revision == settled:
-                moment = moments.begin(items, self.plain)
+                view = views.begin(items, self.plain)
                 if hide and isinstance(readable, Hiding):
-                    moment.hide(readable.hidden)
-                # Check again after registering the `Moment`. The thread that changes the map increases `revision`
-                # before it looks for moments.
+                    view.hide(readable.hidden)
+                # Check again after registering the `FrozenView`. The thread that changes the map increases `revision`
+                # before it looks for views.
                 if self.revision == settled:
-                    return moment
+                    return view
             elif type(readable) is StandIn:
                 readable.find()
             pause()
@@ -362,16 +362,16 @@ class KeyMap:
             return copied  # type: ignore[no-any-return]
         if sys.flags.bytes_warning:
             # With Python's option `-b`, a dict that contains both "x" and b"x" may cause a warning or an error, because
-            # it compares them. A `Moment` finds each item by the place of its key (see `equality`).
-            return Moment(copied, plain=False)
+            # it compares them. A `FrozenView` finds each item by the place of its key (see `equality`).
+            return FrozenView(copied, plain=False)
         return {key_at(where, item.key): item for where, item in copied.items()}
 
     def count(self) -> int:
         """The number of keys."""
         while True:
             moves, readable = self._moves, self.readable
-            if type(readable) is Overlay and (moment := self._large_moment()) is not None:
-                return len(moment)  # an `Overlay` copies the map to count its keys (rule 3)
+            if type(readable) is Overlay and (view := self._frozen_view()) is not None:
+                return len(view)  # an `Overlay` copies the map to count its keys (rule 3)
             count = len(readable)
             if self._moves == moves and self.readable is readable:
                 return count
@@ -401,9 +401,9 @@ class KeyMap:
         self.next_position = next_position
 
     def _replace_items(self, items: dict[Hashable, Item]) -> None:
-        """Replace the map with another one. Each `Moment` keeps the old map, which does not change any more."""
+        """Replace the map with another one. Each `FrozenView` keeps the old map, which does not change any more."""
         shown = self.readable is self.items
-        self._moments = Moments()
+        self._views = FrozenViews()
         self.items = items
         if shown:
             self.readable = items
@@ -415,15 +415,15 @@ class KeyMap:
         self._earlier_events, self._events = [], []
         return parts
 
-    def _store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
+    def store(self, key: Hashable, encoded: bytes, value: bytes, keeps: bool = False) -> int:
         """Store a value under one key, and return the revision."""
         if type(key) is tuple:
             self.plain = False
         self.revision += 1
         present = self.items.get(key)
         item = self.make_item(present, encoded, value, keeps)
-        if self._moments:
-            self._moments.keep(key, present, item)
+        if self._views:
+            self._views.keep(key, present, item)
         self.items[key] = item
         if present is None and self.key_index is not None:
             self._note([(key, encoded, True)])
@@ -449,7 +449,7 @@ class KeyMap:
             self.next_position += 1
         else:
             encoded, position, previous, written = present.key, present.position, present.value, present.revision
-            if not keeps and self.coordination.leases.mortal:
+            if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
         change = KeyChange(position, encoded, value, self.revision, previous, "set", written)
         self._changes.rows.append(change)
@@ -462,7 +462,7 @@ class KeyMap:
         """Make the items for many keys, like `make_item` but without a function call per key."""
         made: dict[Hashable, Item | None] = {}
         items, position = self.items, self.next_position
-        mortal, detach = self.coordination.leases.mortal, self.coordination.leases.detach
+        expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
         changes = []
         for key, (encoded, value), revision in zip(keys, pairs, revisions):  # noqa: B905 -- `revisions` may be infinite
             present = made.get(key) or items.get(key)
@@ -471,7 +471,7 @@ class KeyMap:
                 position += 1
             else:
                 encoded, at, previous, written = present.key, present.position, present.value, present.revision
-                if mortal:
+                if expiring:
                     detach(at)
             made[key] = Item(encoded, value, revision, at)
             changes.append(KeyChange(at, encoded, value, revision, previous, "set", written))
@@ -480,12 +480,13 @@ class KeyMap:
         self.next_position = position
         return made
 
-    def _remove(self, key: Hashable) -> Item | None:
+    def remove(self, key: Hashable) -> Item | None:
+        """Remove one key, and return its item, or None if the key is absent."""
         item = self.items.get(key)
         if item is not None:
             self.revision += 1  # increase the revision before changing the map: `copy` relies on that
-            if self._moments:
-                self._moments.keep(key, item, None)
+            if self._views:
+                self._views.keep(key, item, None)
             del self.items[key]
             if self.key_index is not None:
                 self._note([(key, item.key, False)])
@@ -546,7 +547,7 @@ class KeyMap:
         index, most = self.key_index, len(self.items) // INDEX_COST
         if index is None or not index.filled or index.queued > most:
             return None
-        found = index.texts(prefix, None, most + 1, patience=0.0)
+        found = index.texts(prefix, None, most + 1, timeout=0.0)
         if found is None or len(found) > most:
             return None
         return sorted(found, key=lambda key: self.items[key].position)
@@ -571,9 +572,9 @@ class KeyMap:
     def _overlay(self, pending: Mapping[Hashable, Item | None]) -> dict[Hashable, Item]:
         """Let readers see these changes before they are in `items`. Returns the map that the caller must assign
         to `readable` once the changes are in `items`."""
-        if self._moments:
+        if self._views:
             for key, item in pending.items():
-                self._moments.keep(key, self.items.get(key), item)
+                self._views.keep(key, self.items.get(key), item)
         at_rest = self.items if type(self.readable) is Hiding else self.readable  # a `StandIn` stays in place
         if at_rest is self.items:
             self.readable = Overlay(self.items, pending)

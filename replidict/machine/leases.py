@@ -24,7 +24,7 @@ class LeaseRecord(msgspec.Struct):
     keys: dict[int, None] = {}
 
 
-class Mortal(msgspec.Struct):
+class ExpiringKey(msgspec.Struct):
     """A key that expires, and its lease, if any."""
 
     key: Hashable
@@ -50,7 +50,7 @@ class LeaseTable:
     def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
         """Whenever a row changes, its name is added to `dirty`."""
         self.open: dict[int, LeaseRecord] = {}
-        self.mortal: dict[int, Mortal] = {}
+        self.expiring: dict[int, ExpiringKey] = {}
         self._clock = clock
         self._dirty = dirty
 
@@ -83,14 +83,14 @@ class LeaseTable:
         return self._keys_of(ended)
 
     def _keys_of(self, lease: LeaseRecord) -> list[Hashable]:
-        return [self.mortal[position].key for position in sorted(lease.keys)]
+        return [self.expiring[position].key for position in sorted(lease.keys)]
 
     def due(self, milliseconds: int) -> list[Hashable]:
         """Return the keys that would expire if the cluster's clock advanced to this time."""
         keys: dict[Hashable, None] = {}
         for kind, number in self._clock.due(milliseconds):
             if kind is Kind.KEY:
-                keys[self.mortal[number].key] = None
+                keys[self.expiring[number].key] = None
             elif kind is Kind.LEASE:
                 keys.update(dict.fromkeys(self._keys_of(self.open[number])))
         return list(keys)
@@ -104,12 +104,12 @@ class LeaseTable:
             return
         if lease is not None:
             self.open[lease].keys[position] = None
-        self.mortal[position] = Mortal(key, lease)
+        self.expiring[position] = ExpiringKey(key, lease)
         self._set_deadline(position, ttl_ms)
 
     def expire(self, position: int, key: Hashable, ttl_ms: int) -> None:
         """Set a new ttl for a key, counted from now. The key keeps its lease."""
-        self.mortal.setdefault(position, Mortal(key, None))
+        self.expiring.setdefault(position, ExpiringKey(key, None))
         self._set_deadline(position, ttl_ms)
 
     def _set_deadline(self, position: int, ttl_ms: int | None) -> None:
@@ -118,27 +118,27 @@ class LeaseTable:
 
     def detach(self, position: int) -> None:
         """Forget the deadline and the lease of a key that was removed or made permanent."""
-        mortal = self.mortal.pop(position, None)
-        if mortal is None:
+        expiring = self.expiring.pop(position, None)
+        if expiring is None:
             return
-        if mortal.lease in self.open:
-            del self.open[mortal.lease].keys[position]
+        if expiring.lease in self.open:
+            del self.open[expiring.lease].keys[position]
         self._clock.set(Kind.KEY, position, None)
         self._dirty.add(f"deadline:{position}")
 
     def deadline(self, position: int) -> int | None:
         """Return the time on the cluster's clock at which this key expires, or None if the key is permanent."""
-        mortal = self.mortal.get(position)
-        if mortal is None:
+        expiring = self.expiring.get(position)
+        if expiring is None:
             return None
         own = self._clock.deadlines.get((Kind.KEY, position))
-        lease = None if mortal.lease is None else self._clock.deadlines.get((Kind.LEASE, mortal.lease))
+        lease = None if expiring.lease is None else self._clock.deadlines.get((Kind.LEASE, expiring.lease))
         return min((each for each in (own, lease) if each is not None), default=None)
 
     def copy(self) -> LeaseTable:
         """Return a snapshot of the deadlines. Any thread may call `deadline` on the snapshot."""
         copied = LeaseTable(ClusterClock(), set())
-        copied.mortal, copied._clock.deadlines = self.mortal.copy(), self._clock.deadlines.copy()
+        copied.expiring, copied._clock.deadlines = self.expiring.copy(), self._clock.deadlines.copy()
         return copied
 
     # -- rows ---------------------------------------------------------------------------------------------------------
@@ -150,8 +150,8 @@ class LeaseTable:
 
     def deadline_row(self, position: int) -> bytes | None:
         """Return the row with a key's deadline and lease, or None if the key is permanent or absent."""
-        mortal, deadline = self.mortal.get(position), self._clock.deadlines.get((Kind.KEY, position))
-        return None if mortal is None else _pack(_DeadlineRow(deadline, mortal.lease))
+        expiring, deadline = self.expiring.get(position), self._clock.deadlines.get((Kind.KEY, position))
+        return None if expiring is None else _pack(_DeadlineRow(deadline, expiring.lease))
 
     def load(
         self,
@@ -166,7 +166,7 @@ class LeaseTable:
             self._clock.set(Kind.LEASE, number, lease.deadline)
         for position, data in deadlines:
             row = msgspec.msgpack.decode(data, type=_DeadlineRow)
-            self.mortal[position] = Mortal(keys[position], row.lease)
+            self.expiring[position] = ExpiringKey(keys[position], row.lease)
             self._clock.set(Kind.KEY, position, row.deadline)
             if row.lease is not None:
                 self.open[row.lease].keys[position] = None

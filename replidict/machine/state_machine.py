@@ -16,15 +16,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
-from itertools import takewhile
 from typing import Any
 
 import msgspec
 
 from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
-from replidict.machine import outcomes
-from replidict.machine.codec import Codec, FaithfulCodec, encode_key, is_portable
+from replidict.machine import outcomes, queue_operations
+from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
@@ -41,14 +40,11 @@ from replidict.machine.outcomes import (
     SessionOpened,
     answer_without_applying,
 )
-from replidict.machine.queues import DIGITS, OtherEntries, Series, key_of, number_in
-from replidict.machine.transactions import incremented, transact, transact_all
+from replidict.machine.queues import OtherEntries
+from replidict.machine.transactions import incremented, transact
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
-
-_OF_SERIES = frozenset({cmd.Append, cmd.PutJob, cmd.TakeJob, cmd.FinishJob})
-"""After these operations, there is no need to call `_adopt_new`."""
 
 
 class StateMachine(KeyMap):
@@ -229,10 +225,10 @@ class StateMachine(KeyMap):
             return answer_without_applying(session, batch)
         operations, rows = batch.operations, self._changes.rows
         done = len(rows)
-        together = self._put_all(operations) or transact_all(self, operations) if len(operations) > 1 else None
+        together = self._put_all(operations) if len(operations) > 1 else None
         results = together or [*map(self._perform, operations)]
-        if self.coordination.queues.series and not _OF_SERIES.issuperset(map(type, operations)):
-            self._adopt_new(self._changes.rows[done:] if rows is self._changes.rows else self._changes.rows)
+        if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
+            queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
         unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
         session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
@@ -278,7 +274,7 @@ class StateMachine(KeyMap):
             case cmd.CompareAndSet():
                 met = present is not None and self._equal(present.value, op.expected)
         if met:
-            self._store(key, op.key, op.value)
+            self.store(key, op.key, op.value)
         return met
 
     def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
@@ -286,15 +282,15 @@ class StateMachine(KeyMap):
         present = self.items.get(key)
         if present is not None:
             return present.value
-        self._store(key, op.key, op.value)
+        self.store(key, op.key, op.value)
         return op.value
 
     def _pop(self, op: cmd.Pop) -> cmd.Result:
-        item = self._remove(place(op.key))
+        item = self.remove(place(op.key))
         return None if item is None else item.value
 
     def _pop_item(self, op: cmd.PopItem) -> cmd.Result:
-        item = self._remove(next(reversed(self.items))) if self.items else None
+        item = self.remove(next(reversed(self.items))) if self.items else None
         return None if item is None else [item.key, item.value]
 
     def _clear(self, op: cmd.Clear) -> cmd.Result:
@@ -306,7 +302,7 @@ class StateMachine(KeyMap):
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
-            self.coordination.forget_keys([*self.coordination.leases.mortal, *self.coordination.queues.jobs])
+            self.coordination.forget_keys([*self.coordination.leases.expiring, *self.coordination.queues.jobs])
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
         return count
@@ -325,7 +321,7 @@ class StateMachine(KeyMap):
             return False if op.last and self.items else None
         if present.revision != op.revision or (op.last and next(reversed(self.items.values())) is not present):
             return False
-        self._remove(key)
+        self.remove(key)
         return True
 
     def _take(self, op: cmd.Take) -> cmd.Result:
@@ -337,7 +333,7 @@ class StateMachine(KeyMap):
             return None
         if not is_portable(present.value):
             return False
-        self._remove(where)
+        self.remove(where)
         return [present.key, present.value]
 
     def _increment(self, op: cmd.Increment) -> cmd.Result:
@@ -345,7 +341,7 @@ class StateMachine(KeyMap):
         present = self.items.get(key)
         value = incremented(op, None if present is None else present.value)
         if isinstance(value, bytes):
-            self._store(key, op.key, value, keeps=True)
+            self.store(key, op.key, value, keeps=True)
         return value
 
     def _increment_expiring(self, op: cmd.IncrementExpiring) -> cmd.Result:
@@ -355,65 +351,6 @@ class StateMachine(KeyMap):
         if is_new and isinstance(value, bytes):
             self.coordination.leases.attach(self.items[key].position, key, op.ttl_ms, None)
         return value
-
-    # -- streams and queues --
-
-    def _adopt_entries(self, op: cmd.AdoptEntries) -> cmd.Result:
-        if op.prefix in self.coordination.queues.series:
-            return False
-        # Keys are in insertion order, so those that were added after `empty_at` come last.
-        later = takewhile(lambda pair: pair[1].revision > op.empty_at, reversed(self.items.items()))
-        found = [(number, item.position) for key, item in later if (number := number_in(op.prefix, key)) is not None]
-        self.coordination.queues.begin(op.prefix, op.jobs, found)
-        return True
-
-    def _adopt_new(self, rows: list[KeyChange]) -> None:
-        """Add new keys to the streams and queues that they belong to."""
-        for row in rows:
-            if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
-                key = place(row.key)
-                item = self.items.get(key)
-                if type(key) is str and item is not None and item.position == row.position:
-                    self.coordination.queues.adopt(key, row.position)
-
-    def _next(self, prefix: str, series: Series) -> tuple[int, str]:
-        """Return the number and the key of the next entry in this stream or queue."""
-        number = series.last + 1
-        while (key := key_of(prefix, number)) in self.items:  # the program has stored this key itself
-            number += 1
-        return number, key
-
-    def _append(self, op: cmd.Append) -> cmd.Result:
-        series = self.coordination.queues.begin(op.prefix, jobs=False)
-        number, key = self._next(op.prefix, series)
-        series, beyond = series.with_last(number, op.keep)
-        old = [each for n in beyond if (each := key_of(op.prefix, n)) in self.items]
-        if old:
-            self.revision += 1
-            for each in old:
-                self.note_removal(self.items[each])
-            item = self.make_item(None, encode_key(key), op.value)
-            self.show({**dict.fromkeys(old), key: item}, in_place=False)
-        else:
-            self._store(key, encode_key(key), op.value)
-        self.coordination.queues.note(op.prefix, series)
-        return number
-
-    def _put_job(self, op: cmd.PutJob) -> cmd.Result:
-        series = self.coordination.queues.begin(op.prefix, jobs=True)
-        number, key = self._next(op.prefix, series)
-        self._store(key, encode_key(key), op.value)
-        queues, position = self.coordination.queues, self.items[key].position
-        queues.note(op.prefix, series._replace(last=number, since=series.since or position))
-        queues.add(op.prefix, number, position, op.priority, op.rest_ms)
-        return number
-
-    def _finish_job(self, op: cmd.FinishJob) -> cmd.Result:
-        key = place(op.key)
-        item = self.items.get(key)
-        self.coordination.queues.check_has(op.request, None if item is None else item.position)
-        self._remove(key)
-        return True
 
     # -- operations for expiry and fencing --
 
@@ -445,16 +382,16 @@ class StateMachine(KeyMap):
 
 
 _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {
-    cmd.Put: lambda self, op: self._store(place(op.key), op.key, op.value),
+    cmd.Put: lambda self, op: self.store(place(op.key), op.key, op.value),
     cmd.Add: StateMachine._store_if,
     cmd.SetDefault: StateMachine._set_default,
-    cmd.Delete: lambda self, op: self._remove(place(op.key)) is not None,
+    cmd.Delete: lambda self, op: self.remove(place(op.key)) is not None,
     cmd.Pop: StateMachine._pop,
     cmd.PopItem: StateMachine._pop_item,
-    cmd.Append: StateMachine._append,
-    cmd.PutJob: StateMachine._put_job,
-    cmd.AdoptEntries: StateMachine._adopt_entries,
-    cmd.FinishJob: StateMachine._finish_job,
+    cmd.Append: queue_operations.append,
+    cmd.PutJob: queue_operations.put_job,
+    cmd.AdoptEntries: queue_operations.adopt_entries,
+    cmd.FinishJob: queue_operations.finish_job,
     cmd.Update: lambda self, op: self.store_all(op.items),
     cmd.Clear: StateMachine._clear,
     cmd.DeletePrefix: lambda self, op: self.remove_under(op.prefix),

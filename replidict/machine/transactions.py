@@ -6,7 +6,6 @@ import math
 import struct
 from collections.abc import Callable, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
-from itertools import islice
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from msgspec.msgpack import Decoder, Ext
@@ -14,7 +13,7 @@ from msgspec.msgpack import Decoder, Ext
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode
 from replidict.machine.decoding import read_leaf
-from replidict.machine.equality import Malformed, place, places
+from replidict.machine.equality import place, places
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
 
@@ -110,7 +109,7 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     changed = conflicts(op, keys.items, keys.revision)
     if changed is not None:
         return changed
-    if _only_puts(op):  # most transactions
+    if op.writes and _PUT.issuperset(map(type, op.writes)):  # most transactions
         return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
     if _DELETE.issuperset(map(type, op.writes)):
         found = [key for key in places([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
@@ -147,27 +146,7 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     return keys.revision
 
 
-def transact_all(keys: KeyMap, operations: list[cmd.Operation]) -> list[cmd.Result] | None:
-    """Apply several transactions at once, and return their results. This is possible if all of them only check and put
-    keys, as most transactions do. Otherwise, return None and apply none of them."""
-    ops = [op for op in operations if type(op) is cmd.Transact and op.whole is None and _only_puts(op)]
-    if not 1 < len(ops) == len(operations):
-        return None
-    try:
-        results, puts = planned_together(ops, keys.items, keys.revision)
-    except Malformed:
-        return None  # apply them one by one, so that only the invalid one is refused
-    if puts.revisions:
-        keys.revision = puts.revisions[-1]
-        keys.show(keys.make_items(*puts), in_place=True)
-    return results
-
-
 _PUT, _DELETE = frozenset({cmd.Put}), frozenset({cmd.Delete})
-
-
-def _only_puts(op: cmd.Transact) -> bool:
-    return bool(op.writes) and _PUT.issuperset(map(type, op.writes))
 
 
 class Step(NamedTuple):
@@ -196,50 +175,6 @@ def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -
         if (None if present is None else present.revision) != seen:
             changed.append(key)
     return changed if changed or op.whole not in (None, revision) else None
-
-
-class Puts(NamedTuple):
-    """The writes of several transactions. Each list has one item for each write."""
-
-    places: list[Hashable]
-    """The places of the keys (see `equality`)."""
-    pairs: list[tuple[bytes, bytes]]
-    """The encoded keys and values."""
-    revisions: list[int]
-    """The revision of each write's transaction."""
-
-
-def planned_together(
-    ops: list[cmd.Transact], items: Mapping[Hashable, Item], revision: int
-) -> tuple[list[cmd.Result], Puts]:
-    """Plan several transactions that only check and put keys. Returns their results and their writes. Each transaction
-    sees the writes of those before it.
-
-    `revision` is the map's current revision. Raises `Malformed` if a key is invalid.
-    """
-    checked = iter(places([key for op in ops for key, _ in op.checks]))
-    written = iter(places([write.key for op in ops for write in op.writes]))  # type: ignore[union-attr]  # all are `Put`s
-    results: list[cmd.Result] = []
-    puts = Puts([], [], [])
-    so_far: dict[Hashable, int] = {}
-    for op in ops:
-        changed = []
-        # `zip` must not be strict, because the rest of `checked` belongs to the transactions that follow.
-        for (key, seen), where in zip(op.checks, checked):  # noqa: B905
-            present = items.get(where)
-            if so_far.get(where, None if present is None else present.revision) != seen:
-                changed.append(key)
-        into = [*islice(written, len(op.writes))]
-        if changed:
-            results.append(changed)
-            continue
-        revision += 1
-        results.append(revision)
-        so_far.update(dict.fromkeys(into, revision))
-        puts.places.extend(into)
-        puts.pairs.extend([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # as above
-        puts.revisions.extend([revision] * len(into))
-    return results, puts
 
 
 def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | bytes:

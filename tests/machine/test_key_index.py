@@ -91,7 +91,7 @@ def test_a_large_map_is_read_while_it_changes(
     expected = [(key, item) for key, item in machine.copy().items()]
     with mock.patch.object(key_map, "COPY_AT_ONCE", -1):
         moment = machine.copy()
-    assert isinstance(moment, key_map.Moment)
+    assert isinstance(moment, key_map.FrozenView)
     perform(machine, *meanwhile)
     found = []
     with mock.patch.object(key_map, "PART", 1):
@@ -104,7 +104,7 @@ def test_a_large_map_is_read_while_it_changes(
     assert all(moment.get(key) == item for key, item in expected)
     del moment
     do(machine, put("last", 1))
-    assert not machine._moments, "nothing is kept once the reader is gone"
+    assert not machine._views, "nothing is kept once the reader is gone"
 
 
 def test_a_large_map_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:

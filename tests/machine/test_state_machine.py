@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from replidict.errors import EncodingError, StorageError
 from replidict.machine import commands as cmd
-from replidict.machine import outcomes, state_machine
+from replidict.machine import outcomes
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
 from replidict.machine.state_machine import StateMachine
@@ -57,25 +57,16 @@ KEYS = st.sampled_from([encode_key(key) for key in ("a", "b", "ab", 1, 1.0, True
 
 PUTS = st.builds(cmd.Put, KEYS, st.binary(max_size=2).map(encode))
 FEW_KEYS = st.sampled_from([encode_key("a"), encode_key((1, "x"))])
-TRANSACTIONS = st.builds(
-    cmd.Transact,
-    st.lists(st.tuples(FEW_KEYS, st.none() | st.integers(1, 3)), max_size=1),
-    st.lists(st.builds(cmd.Put, FEW_KEYS, st.just(encode(1))), min_size=1, max_size=2),
-)
-ODD_TRANSACTIONS = st.builds(cmd.Transact, st.just([]), st.lists(PUTS, max_size=2), st.none() | st.just(1))
-BATCHES = st.one_of(*(st.lists(operation, max_size=6) for operation in (PUTS, TRANSACTIONS, ODD_TRANSACTIONS)))
 
 
-@given(st.lists(BATCHES, max_size=5))
-def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put] | list[cmd.Transact]]) -> None:
-    """A batch of puts, or of transactions that put, gives the same state, rows, key changes, digest and results as its
-    operations one by one."""
+@given(st.lists(st.lists(PUTS, max_size=6), max_size=5))
+def test_a_batch_is_the_same_together_and_one_by_one(batches: list[list[cmd.Put]]) -> None:
+    """A batch of puts gives the same state, rows, key changes, digest and results as its operations one by one."""
     together, alone = opened(), opened()
     alone._put_all = lambda operations: None  # type: ignore[method-assign]  # of this machine only
     for operations in batches:
         found = perform(together, *operations)
-        with mock.patch.object(state_machine, "transact_all", return_value=None):
-            assert found == perform(alone, *operations)
+        assert found == perform(alone, *operations)
         assert [*chain(*together.take_events())] == [*chain(*alone.take_events())]
         assert together.take_changes().rows == alone.take_changes().rows
         assert (together.items, together.revision, together.plain) == (alone.items, alone.revision, alone.plain)

@@ -8,14 +8,12 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from msgspec.structs import replace
 
 from replidict.api import transaction
 from replidict.api.transaction import Commit, Transaction
-from replidict.machine import commands as cmd
 from replidict.machine import transactions
+from replidict.machine.equality import place
 from replidict.machine.key_map import KeyMap
-from replidict.machine.transactions import planned_together
 from tests.simulator.bank import simulate_bank
 from tests.support.history import Operation
 from tests.support.linearizability import check
@@ -48,18 +46,13 @@ def without_the_whole(t: Transaction[Any, Any]) -> Commit:
     return commit
 
 
-def by_presence(op: Any, items: Mapping[Any, Any], place: Any, revision: int) -> list[bytes] | None:
+def by_presence(op: Any, items: Mapping[Any, Any], revision: int) -> list[bytes] | None:
     changed = [key for key, seen in op.checks if (seen is None) is not (items.get(place(key)) is None)]
     return changed if changed or op.whole not in (None, revision) else None
 
 
-def together_without_checks(ops: list[cmd.Transact], items: Mapping[Any, Any], revision: int) -> Any:
-    return planned_together([replace(op, checks=[]) for op in ops], items, revision)
-
-
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "checks are evaluated": (transactions, "conflicts", lambda *ignored: None),
-    "checks are evaluated in a batch of transactions": (transactions, "planned_together", together_without_checks),
     "checks are evaluated by revision": (transactions, "conflicts", by_presence),
     "each read is recorded": (transaction, "prepared", without_a_read),
     "a phantom is seen": (transaction, "prepared", without_the_whole),
