@@ -317,7 +317,7 @@ class AttachedCopy(LocalNode):
     @property
     @override
     def needed(self) -> str:
-        if self.engine.accepted:
+        if self.engine.accepted and self.engine.standing is not None:
             return super().needed
         return "that a process on this machine runs the node: one that has its address=, or `replidict serve`"
 
@@ -454,8 +454,8 @@ class AttachedCopy(LocalNode):
         for index, command in enumerate(commands, first):
             outcome = machine.apply(index, command)
             if outcome is not None:
-                self._on_outcome(outcome)
-        self._on_changes(machine.take_changes())
+                self.on_outcome(outcome)
+        self.on_changes(machine.take_changes())
         self.history.follow()
 
     def _load(self) -> None:
@@ -471,7 +471,7 @@ class AttachedCopy(LocalNode):
             kept=state.kept.items(),
         )
         self._state, self._rows = None, []
-        self._on_snapshot_installed()
+        self.on_snapshot_installed()
         self._report()  # the host keeps all log entries after this state until it gets this report
         if not self.copied:
             self.show_copy()

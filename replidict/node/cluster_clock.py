@@ -32,10 +32,6 @@ class ClockKeeper:
         self._term = 0  # the last term in which this node was the leader
         self._ticked = 0  # the time in the last `Tick` in this leader's log
         self._expiring = 0  # the index of this leader's last `Tick` that removes anything
-        engine.state.before_timed = self._note_time
-        engine.state.expire_due = self._expire_due
-        engine.state.time_for_followers = self.time_for_followers
-        engine.state.set_time = self.set_from_leader
 
     def now(self) -> int:
         """The cluster's time in milliseconds, as far as this node knows."""
@@ -64,7 +60,7 @@ class ClockKeeper:
                 self._ticked = max(self._ticked, tick.milliseconds)
         self._known = (max(self.now(), self._ticked), engine.clock())
 
-    def _note_time(self) -> None:
+    def note_time(self) -> None:
         """Leader: append a `Tick` before an entry that needs the time."""
         self._begin()
         now = self.now()
@@ -74,7 +70,7 @@ class ClockKeeper:
             if (deadline := self._machine.coordination.clock.next_deadline) is not None and deadline <= now:
                 self._expiring = self._engine.log.last_index
 
-    def _expire_due(self) -> int:
+    def expire_due(self) -> int:
         """Leader: append a `Tick` if a key has expired. Returns the index of the last `Tick` that removes a key."""
         self.step()
         return self._expiring
@@ -86,7 +82,7 @@ class ClockKeeper:
             self._begin()
             due = self._due()
             if due is not None and due <= self.now():
-                self._note_time()
+                self.note_time()
 
     def _due(self) -> int | None:
         """Return the cluster's time at which the next `Tick` is due, or None if there are no deadlines."""

@@ -195,6 +195,19 @@ class LocalNode(ABC):
     @property
     def needed(self) -> str:
         """The part of an error message that says what to check if no leader can be reached."""
+        status = self.status()
+        missing = [peer for peer in status.peers if peer not in status.connected]
+        if status.unreachable_leader is not None:
+            return (
+                f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "
+                "down, although other members reach both"
+            )
+        # Members of releases before 0.4.0 don't report their leader.
+        if status.leader in (None, *missing) and 0 < 2 * len(missing) <= len(status.peers):
+            return (
+                f"the link between this node, {status.address}, and {' and '.join(missing)}: it is down, and that may "
+                "be the leader. Also check that a majority of the peers is running and reachable"
+            )
         return "that a majority of the peers is running and reachable"
 
     def fail_calls(self, failure: ReplidictError) -> None:
@@ -251,18 +264,21 @@ class LocalNode(ABC):
     def stop(self, failure: ReplidictError) -> None:
         """Stop the node: fail all waiting calls, and release files and sockets."""
 
-    def _on_outcome(self, outcome: Outcome) -> None:
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Answer the callers of an entry that was just applied."""
         self.history.follow()  # first, because a caller may look for the change as soon as its write returns
         self.proposals.on_outcome(outcome)
 
-    def _on_snapshot_installed(self) -> None:
+    def on_snapshot_installed(self) -> None:
+        """Check everything that waits for a change, because the state was replaced by a snapshot."""
         self.history.reset()
         self.statistics.begin_at(self.machine.revision)
         self.proposals.on_snapshot_installed()
         self.leases.recheck_all()
         self.locks.recheck_all()
 
-    def _on_changes(self, changes: Changes) -> None:
+    def on_changes(self, changes: Changes) -> None:
+        """Tell this process's leases and lock requests what the applied entries have changed."""
         self.leases.on_rows_changed(changes.kept)
         self.locks.on_requests_changed(changes.requests)
 

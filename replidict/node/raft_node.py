@@ -24,11 +24,13 @@ from replidict.node.feature_level import FeatureLevel
 from replidict.node.local_node import OF_PARENT, LocalNode
 from replidict.options import NO_NETWORK, Options
 from replidict.raft.engine import Engine, MakeTransport
+from replidict.raft.listener import EngineListener
 from replidict.status import Status
 from replidict.storage.schema import is_founder_alone
 from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
 from replidict.threads import Background
+from replidict.version import Release
 
 
 class EngineArguments(TypedDict):
@@ -43,7 +45,7 @@ class EngineArguments(TypedDict):
     leader_priority: NotRequired[int]
 
 
-class RaftNode(LocalNode):
+class RaftNode(LocalNode, EngineListener):
     """One member of the cluster, with its store, state machine, Raft engine, writes and reads."""
 
     engine: Engine
@@ -59,9 +61,8 @@ class RaftNode(LocalNode):
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
         store.finish_edits()
-        self.engine = Engine(store=store, machine=machine, gil_wait=lambda: self.gil.unaided_wait, **arguments)
+        self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
         self.feature_level = FeatureLevel(self.engine)
-        self.engine.release_refusal = self.feature_level.meet
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self.cluster_clock = ClockKeeper(self.engine, machine)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
@@ -73,25 +74,23 @@ class RaftNode(LocalNode):
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
         self._calls_seen = 0
-        self.engine.on_outcome = self._on_outcome
-        self.engine.on_snapshot_installed = self._on_snapshot_installed
-        self.engine.on_changes = self._on_changes
-        self.engine.on_step = self._before_sending
-        self.engine.state.attentive = lambda: bool(self.history.waiters.opened or self.locks.asked)
+
+    # -- the engine's listener ----------------------------------------------------------------------------------------
 
     @override
-    def _on_changes(self, changes: Changes) -> None:
-        super()._on_changes(changes)
+    def on_changes(self, changes: Changes) -> None:
+        super().on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
         if "level" in changes.kept:
             self.engine.needs_full_step = True  # the level may rise further
 
     @override
-    def _on_snapshot_installed(self) -> None:
+    def on_snapshot_installed(self) -> None:
         self.scrubber.restart_pass()
-        super()._on_snapshot_installed()
+        super().on_snapshot_installed()
 
-    def _before_sending(self) -> None:
+    @override
+    def before_sending(self) -> None:
         self.feature_level.step()
         self.cluster_clock.step()
         self.locks.step()
@@ -99,6 +98,36 @@ class RaftNode(LocalNode):
         self.proposals.step()
         self._hide_expired()
         self.reads.step()
+
+    @override
+    def release_refusal(self, address: str, release: Release) -> str | None:
+        return self.feature_level.meet(address, release)
+
+    @override
+    def awaits_commit(self) -> bool:
+        return bool(self.history.waiters.opened or self.locks.asked)
+
+    @override
+    def gil_wait(self) -> float:
+        return self.gil.unaided_wait
+
+    @override
+    def before_timed_entry(self) -> None:
+        self.cluster_clock.note_time()
+
+    @override
+    def expire_due(self) -> int:
+        return self.cluster_clock.expire_due()
+
+    @override
+    def time_for_followers(self) -> int:
+        return self.cluster_clock.time_for_followers()
+
+    @override
+    def on_leader_time(self, milliseconds: int) -> None:
+        self.cluster_clock.set_from_leader(milliseconds)
+
+    # -- steps --------------------------------------------------------------------------------------------------------
 
     def _hide_expired(self) -> None:
         """If the next log entry is a `Tick` that will remove expired keys, hide these keys from readers now.
@@ -312,6 +341,7 @@ class RaftNode(LocalNode):
             entries_resent=engine.replication.entries_resent,
             certificate_ends=engine.transport.certificate_ends,
             gil_wait=self.gil.wait,
+            unreachable_leader=None if stopped else engine.links.unreachable_leader(),
             disk_wait=engine.handover.disk_wait,
             leader_priority=engine.handover.priority,
         )

@@ -1,7 +1,7 @@
 """The engine: runs one Raft node, using the other modules of this folder.
 
-Those modules share `RaftState`, `Outbox` and `ReplicatedLog`, and don't import the engine. This is the only module that
-uses private names of PySyncObj; docs/design.md says why.
+Those modules share `RaftState`, `Outbox` and `ReplicatedLog`, and don't import the engine. The node around them is
+their `EngineListener`. This is the only module that uses private names of PySyncObj; docs/design.md says why.
 
 Rules:
 
@@ -28,7 +28,6 @@ from pysyncobj.poller import Poller
 from typing_extensions import override
 
 from replidict.errors import StorageError, removed
-from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
@@ -38,6 +37,7 @@ from replidict.raft.elections import Elections, LeaderDeath, Superseded
 from replidict.raft.handover import Handover
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
+from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
@@ -66,6 +66,7 @@ class Engine(SyncObj):
     def __init__(
         self,
         *,
+        listener: EngineListener,
         store: Store,
         machine: StateMachine,
         transport: MakeTransport,
@@ -75,18 +76,12 @@ class Engine(SyncObj):
         background: Background,
         snapshot_directory: Path,
         leader_priority: int = 1,
-        gil_wait: Callable[[], float],
     ) -> None:
         """`machine` must already contain the state from `store`."""
-        self.state = state = RaftState(store, options, clock, rng, snapshot_directory)
-        self.machine = machine
+        self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
+        self.machine, self.listener = machine, listener
         self.store, self.log, self.peers = state.store, state.log, state.peers
         self.address, self.clock, self.rng = state.address, state.clock, state.rng
-        self.on_outcome: Callable[[Outcome], None] = lambda outcome: None
-        self.on_snapshot_installed: Callable[[], None] = lambda: None
-        self.on_step: Callable[[], None] = lambda: None
-        self.on_changes: Callable[[Changes], None] = lambda changes: None
-        self.release_refusal: Callable[[str, Release], str | None]  # set by `node.raft_node`
         self.needs_full_step = True
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
@@ -105,7 +100,7 @@ class Engine(SyncObj):
             state, outbox, log, self.elections, self.read_index.on_leader_message, self.digest_comparison
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
-        self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, gil_wait)
+        self.handover = Handover(state, self.transfer, self.digest_comparison, leader_priority, listener.gil_wait)
         self.links = Links(state, outbox)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
@@ -163,7 +158,7 @@ class Engine(SyncObj):
         self.handover.tick()
         self.transfer.tick()
         self.reconfiguration.tick()
-        self.on_step()
+        self.listener.before_sending()
         self.read_index.tick()
         self.digest_comparison.tick()
         self.needs_replication = True
@@ -227,14 +222,14 @@ class Engine(SyncObj):
             outcome = machine.apply(entry.index, entry.command)
             index = state.last_applied = entry.index
             if outcome is not None:
-                self.on_outcome(outcome)
+                self.listener.on_outcome(outcome)
         changes = machine.take_changes()
         self.store.record(entries[-1].term, changes)
         if index == wanted:
             digest_comparison.make_wanted_digest()
         self.read_index.note_time()
         if changes.kept:
-            self.on_changes(changes)
+            self.listener.on_changes(changes)
         if (members := state.configurations.applied(index)) is not None:
             if members.index > self.store.members.index:
                 self.store.set_members(members.stored())
@@ -249,7 +244,7 @@ class Engine(SyncObj):
         state.last_applied = index
         state.commit_index = max(state.commit_index, index)
         state.configurations = Configurations(MemberSet.of(store.members.index, store.members))
-        self.on_snapshot_installed()
+        self.listener.on_snapshot_installed()
         self._settle_membership(state.members)
 
     def propose(self, command: bytes) -> None:
@@ -299,6 +294,10 @@ class Engine(SyncObj):
             self.needs_replication = self.needs_replication or bool(self.outbox.held)
 
     # -- connections ------------------------------------------------------------------------------------------------
+
+    def release_refusal(self, address: str, release: Release) -> str | None:
+        """Return why a node of this release is refused at this address, or None if it is accepted."""
+        return self.listener.release_refusal(address, release)
 
     def process_refusal(self, address: str, process: msg.Process) -> tuple[str, str] | None:
         """Return why this process of a member is refused, as (code, text), or None if it is accepted."""

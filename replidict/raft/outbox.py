@@ -185,7 +185,7 @@ class ReplicatedLog:
         state = self._state
         assert state.role is LEADER
         if command[1:2] == cmd.TIMED:
-            state.before_timed()
+            state.listener.before_timed_entry()
         self.extend([Entry(state.log.last_index + 1, state.term, command)])
 
     def extend(self, entries: list[Entry]) -> None:

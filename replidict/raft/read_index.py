@@ -97,7 +97,7 @@ class ReadIndex:
     def _begin_round(self, answers: list[Answer]) -> None:
         state = self._state
         may_answer = state.is_leader and state.committed_in_term  # rule 1
-        index = max(state.commit_index, state.expire_due()) if may_answer else None
+        index = max(state.commit_index, state.listener.expire_due()) if may_answer else None
         if index is None or state.clock() < self.lease_until:
             for answer in answers:
                 answer(index)
@@ -177,7 +177,7 @@ class ReadIndex:
             and state.committed_in_term
             and state.members.is_majority((state.address, peer.address))
         ):
-            reply(max(state.commit_index, state.expire_due()))  # rule 3
+            reply(max(state.commit_index, state.listener.expire_due()))  # rule 3
         else:
             self.new.append(reply)
 

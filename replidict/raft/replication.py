@@ -167,7 +167,7 @@ class Replication:
                 rounds.begin(now)
                 self._disk_full = not state.has_room()
             age = now - rounds.confirmed_at if state.committed_in_term else float("inf")
-            self._header_fields = now, age, state.time_for_followers()
+            self._header_fields = now, age, state.listener.time_for_followers()
         _, age, time = self._header_fields
         latest, told = digest_comparison.latest, peer.digest
         message = AppendEntries(
@@ -287,7 +287,7 @@ class Follower:
             return
         self._elections.follow(peer, message.term)
         self._on_leader_message(message)
-        state.set_time(message.clock)
+        state.listener.on_leader_time(message.clock)
         state.refuses_values = message.disk_full
         full = not state.store.has_room()
         if message.digest is not None or message.agreed is not None:
@@ -301,7 +301,7 @@ class Follower:
         else:
             self._verified = max(self._verified, (state.term, match_index))
             self._commit_to(message.commit_index)
-            attentive = bool(message.entries) and state.attentive()
+            attentive = bool(message.entries) and state.listener.awaits_commit()
             reply = AppendReply(
                 state.term, True, match_index, message.round, state.clock(), digest, attentive, full, state.fitness
             )

@@ -19,6 +19,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
 from replidict.protocol.peer_messages import DigestAt, Entry, Fitness, LinksAre, MembersAre, Process
+from replidict.raft.listener import EngineListener
 from replidict.security import named_among
 from replidict.storage import schema
 from replidict.storage.store import Store
@@ -264,12 +265,13 @@ class RaftState:
     """
 
     def __init__(
-        self, store: Store, options: Options, clock: Callable[[], float], rng: random.Random, directory: Path
-    ) -> None:
+        self, store: Store, options: Options, clock: Callable[[], float], rng: random.Random, directory: Path,
+        listener: EngineListener,
+    ) -> None:  # fmt: skip
         """Initialize the state from this node's store, which is in `directory`."""
         self.store, self.log, self.directory = store, store.log, directory
         self.address = store.identity.address
-        self.options, self.clock, self.rng = options, clock, rng
+        self.options, self.clock, self.rng, self.listener = options, clock, rng, listener
         self.log_throttle = LogThrottle(self.address)
         # Written by `Elections`. `leader` is an address, or None if the leader is unknown.
         self.term, self.voted_for = store.term, store.voted_for
@@ -289,16 +291,6 @@ class RaftState:
         """How well this node could lead. Written by `Handover`."""
         self.refuses_values = False
         """Whether the leader has reported that the cluster has no room for more values. Written by `Follower`."""
-        # Callbacks provided by `ClockKeeper`, the cluster's clock. The leader calls `before_timed` before it appends an
-        # entry that needs the time, and `time_for_followers` to get the time that it sends to the followers. A follower
-        # passes that time to `set_time`. Before it answers a read, the leader calls `expire_due`, which appends a
-        # `Tick` if a key has expired and returns the index of the last `Tick` that removes a key.
-        self.before_timed: Callable[[], None] = lambda: None
-        self.time_for_followers: Callable[[], int] = lambda: 0
-        self.set_time: Callable[[int], None] = lambda milliseconds: None
-        self.expire_due: Callable[[], int] = lambda: 0
-        self.attentive: Callable[[], bool] = lambda: False
-        """Returns whether a watcher or another caller on this node is waiting for the next commit."""
 
     def warn(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Log a message, at most once per minute for each subject."""

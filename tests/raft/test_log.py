@@ -249,7 +249,7 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
     once."""
     with a_node("1") as a:
         a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
-        a.state.attentive = lambda: attentive
+        a.state.listener.waiting = attentive
         (reply,) = a.hear(a.follower.on_append_entries, "b", appended(1, "111", 2))
         assert isinstance(reply, AppendReply) and reply.attentive == attentive
     with a_node("1") as a:

@@ -125,7 +125,7 @@ class Checker(Observer):
         node = machine.node
         assert node is not None
         engine, log = node.engine, node.engine.log
-        apply, append, installed = node.machine.apply, log.append, engine.on_snapshot_installed
+        apply, append, installed = node.machine.apply, log.append, node.on_snapshot_installed
 
         def applied(index: int, command: bytes) -> Outcome:
             self.knows_committed(machine)  # must be done before the log is compacted
@@ -150,7 +150,7 @@ class Checker(Observer):
 
         node.machine.apply = applied  # type: ignore[method-assign]
         log.append = appended  # type: ignore[method-assign]
-        engine.on_snapshot_installed = on_snapshot_installed
+        node.on_snapshot_installed = on_snapshot_installed
 
     @override
     def stepped(self, machine: Machine) -> None:

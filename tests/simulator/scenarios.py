@@ -120,6 +120,8 @@ def _cut_off_from_its_leader(cluster: Cluster) -> tuple[Machine, Machine, Machin
     """Start three nodes, and cut one follower off from the leader's messages. Returns the leader, this follower and the
     other one."""
     cluster.start()
+    a_leader(cluster)
+    cluster.loop.run_until(cluster.loop.now + 1)  # until the level is raised, or the follower's log would be too old
     first = a_leader(cluster)
     deaf, voter = (machine for machine in cluster.machines.values() if machine is not first)
     cluster.network.block([(first.address, deaf.address)], give_up=False)

@@ -22,6 +22,7 @@ from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.elections import Elections, LeaderDeath
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.links import Links
+from replidict.raft.listener import EngineListener
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
@@ -82,6 +83,21 @@ class Recorder:
         pass
 
 
+class Listener(EngineListener):
+    """A node without a cluster clock, on which nobody waits unless the test sets `waiting`."""
+
+    waiting = False
+
+    def awaits_commit(self) -> bool:
+        return self.waiting
+
+    def expire_due(self) -> int:
+        return 0
+
+    def time_for_followers(self) -> int:
+        return 0
+
+
 class Parts:
     """The parts of node `a`, connected as in the engine. The clock stands still until the test sets `now`."""
 
@@ -89,7 +105,9 @@ class Parts:
         self.now = 0.0
         self.network = Recorder()
         self.restarts = 0
-        self.state = state = RaftState(store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"))
+        self.state = state = RaftState(
+            store, OPTIONS, lambda: self.now, random.Random(1), Path("no directory"), Listener()
+        )
         self.outbox = outbox = Outbox(state, self.network)
         self.log = log = ReplicatedLog(state, self.network)
         self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
