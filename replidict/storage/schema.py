@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import sqlite3
 import struct
 import time
@@ -255,14 +256,28 @@ DELETE_KEPT = ("DELETE FROM kept WHERE name IN (VALUES", ")")
 PUT_FACT = "INSERT OR REPLACE INTO fact(name, data, crc) VALUES (?, ?, ?)"
 
 
+NUMBERS_PER_SECOND = 1 << 20
+"""No cluster uses more revisions or lock tokens per second than this."""
+
+
 def later_number(known: int) -> int:
     """Return a revision or lock token that is higher than all earlier ones, even if the most recent ones are unknown.
 
-    `known` is the highest number that is known to have been used. The result is at least 2**20 times the current time
-    in seconds since the epoch. No cluster can have reached that number, because none uses more than 2**20 numbers per
-    second. JavaScript can represent these numbers exactly until the year 2242.
+    `known` is the highest number that is known to have been used. The result is the current time, counted in
+    `NUMBERS_PER_SECOND` since the epoch. No cluster can have reached that number, not even one that was restored from
+    the same backup a moment ago. JavaScript can represent these numbers exactly until the year 2242.
     """
-    return max(known + (1 << 20), int(time.time()) << 20)
+    least = known + NUMBERS_PER_SECOND
+    if 0 < (early := least - _number_of_now()) <= NUMBERS_PER_SECOND:
+        # `known` comes from a restore within the last second. A number that is ahead of the clock could be given again.
+        time.sleep(early / NUMBERS_PER_SECOND + 0.02)
+    if (now := _number_of_now()) >= least:
+        return now
+    return least + secrets.randbelow(1 << 36)  # the clock is behind, so only chance can keep two restores apart
+
+
+def _number_of_now() -> int:
+    return time.time_ns() * NUMBERS_PER_SECOND // 10**9
 
 
 # -- file format ------------------------------------------------------------------------------------------------------
