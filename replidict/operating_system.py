@@ -10,6 +10,7 @@ On Windows:
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import sys
@@ -107,6 +108,20 @@ if sys.platform == "win32":
         return os.write(descriptor, data)
 else:
     write_at = os.pwrite
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a file with zeros to `size` bytes, and have the disk set that space aside. Raises `OSError`."""
+    if sys.platform != "win32" and hasattr(os, "posix_fallocate"):
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+            return
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # these mean that the file system can't do it
+                raise
+    end = os.lseek(descriptor, 0, os.SEEK_END)
+    while end < size:
+        end += os.write(descriptor, bytes(min(size - end, 1024 * 1024)))
 
 
 def sync(path: str | os.PathLike[str]) -> None:

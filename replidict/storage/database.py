@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Literal
 
 from replidict.errors import StorageError
-from replidict.operating_system import sync
-from replidict.storage import directory, schema
+from replidict.operating_system import allocate, sync
+from replidict.storage import ballast, directory, schema
 
 # -- wal check --------------------------------------------------------------------------------------------------------
 #
@@ -113,17 +113,21 @@ def log_bytes(page_bytes: int) -> int:
     return size + -size % SPARE_BYTES
 
 
-def presize(file: Path, page_bytes: int) -> None:
-    """Fill an empty write-ahead log with zeros, which SQLite will overwrite. Raises `OSError`.
+def presize(file: Path, page_bytes: int, synced: bool) -> None:
+    """Give an empty write-ahead log its normal size, unless the disk is full. Raises `OSError`.
 
-    This makes commits faster: syncing a file that has grown takes about twice as long, because its new size must be
-    written, too. SQLite ignores the zeros after its last frame. If the disk is full, the log stays empty.
+    The node can then go on committing if another program suddenly fills the disk. If commits are `synced`, the file is
+    really filled with zeros, which makes them faster: syncing a file that has grown takes about twice as long, because
+    its new size must be written, too. SQLite ignores the zeros after its last frame.
     """
     with open(f"{file}-wal", "r+b", buffering=0) as wal:
         try:
-            for _ in range(0, log_bytes(page_bytes), _ZEROS):
-                wal.write(bytes(_ZEROS))
-            os.fsync(wal.fileno())
+            if synced:
+                for _ in range(0, log_bytes(page_bytes), _ZEROS):
+                    wal.write(bytes(_ZEROS))
+                os.fsync(wal.fileno())
+            else:
+                allocate(wal.fileno(), log_bytes(page_bytes))
         except OSError as error:
             wal.truncate(0)
             if error.errno not in _NO_ROOM:
@@ -180,6 +184,9 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
     """Open and check a node's file. Returns a connection in autocommit mode. Raises `StorageError`."""
     check_outside(file, synced=durability == "fsync" and not is_unsynced(file.parent))
     with _refusing(file), ExitStack() as unless_whole:
+        free, reserve = directory.reserve_of(file.parent)
+        if free - ballast.size(file.parent) < reserve:
+            ballast.release(file.parent)  # even reading needs room for SQLite's index; `Store` takes back the rest
         if Path(f"{file}-wal").exists():
             # The write-ahead log may contain a later format version than the database, so check that, too. The
             # connection is read-only, because closing a writable one would change the file.
@@ -213,8 +220,9 @@ def connect(file: Path, durability: Literal["fsync", "process"]) -> sqlite3.Conn
         (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
         db.execute(f"PRAGMA wal_autocheckpoint = {FRAMES}")
         db.execute(f"PRAGMA journal_size_limit = {log_bytes(page_bytes)}")
+        if emptied:
+            presize(file, page_bytes, durability == "fsync")
         if durability == "fsync" and emptied:
-            presize(file, page_bytes)
             directory.remove(file.parent / UNSYNCED)
         else:
             (file.parent / UNSYNCED).touch(mode=0o600)

@@ -24,8 +24,11 @@ from replidict.fork_hooks import open_closed_in_child
 from replidict.logging_thread import Logger
 from replidict.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
 from replidict.operating_system import sync as sync
+from replidict.paths import FILE_NAME as FILE_NAME
+from replidict.paths import expand_home
 from replidict.security import named_among
-from replidict.storage import schema
+from replidict.storage import ballast, schema
+from replidict.storage.lost_files import refuse_if_lost
 
 # -- directory lock ---------------------------------------------------------------------------------------------------
 #
@@ -126,7 +129,7 @@ class DirectoryLock:
                 f"processes use one directory. This one has stopped. {LOCK_ADVICE}. Start one of the two again, alone"
             ) from error
         except OSError as error:
-            # Log this only once, because `check` is called every second. `Directory.check` reports a missing directory.
+            # Log this only once, because `check` is called every second. `OpenFiles` reports a missing directory.
             if not self._logged and not isinstance(error, FileNotFoundError):
                 self._logged = True
                 logger.warning("%s was removed and can't be recreated: %s. %s", self._file, error, LOCK_ADVICE)
@@ -178,7 +181,7 @@ def new_file(path: str | os.PathLike[str]) -> Iterator[tuple[Path, Path]]:
 
 def _target(path: str | os.PathLike[str]) -> Path:
     try:
-        target = Path(path)
+        target = expand_home(path)
     except TypeError:
         target = Path()
     if not target.name:
@@ -230,7 +233,8 @@ DISK_ADVICE = (
 
 RESERVE = 8 * 1024 * 1024
 """The disk space that a node reserves for starting up, deleting keys and compacting the log, in bytes. Values may not
-use this space. On small disks, the reserve is capped at an eighth of the disk's size."""
+use this space. On small disks, the reserve is capped at an eighth of the disk's size. The `ballast` keeps other
+programs from using it."""
 
 MEASURE_EVERY = 1024 * 1024
 """A node measures the free disk space again after writing at most this many bytes, because other programs use the disk,
@@ -296,9 +300,9 @@ def is_damage(error: BaseException) -> bool:
 
 def reserve_of(directory: Path) -> tuple[int, int]:
     """Return the free space on a directory's disk and the size of the node's reserve on that disk, both in bytes.
-    Raises `OSError`."""
+    The directory's ballast counts as free. Raises `OSError`."""
     disk = shutil.disk_usage(directory)
-    return disk.free, min(RESERVE, disk.total // 8)
+    return disk.free + ballast.size(directory), min(RESERVE, disk.total // 8)
 
 
 def spare_reserve(directory: Path, needed: int = 0) -> None:
@@ -356,7 +360,6 @@ def used_bytes(db: sqlite3.Connection, name: str = "main") -> int:
 #    is missing or empty, the directory is damaged, not new.
 
 
-FILE_NAME = "replidict.db"
 SQLITE = (3, 37)
 """The oldest release of SQLite that a node can use. It is the first one with STRICT tables."""
 
@@ -394,7 +397,7 @@ def absolute(path: str | os.PathLike[str]) -> Path:
     """Return the absolute path of a node's directory. Raises `ValueError` if `path` is empty or not a path, or
     `StorageError` if the current directory can't be determined."""
     try:
-        given = Path(path)
+        given = expand_home(path)
     except TypeError as error:
         raise ValueError(f"path={path!r}: must be the path of a directory") from error
     if not os.fspath(path):
@@ -422,6 +425,8 @@ class Directory:
         self.superseded = self.path / SUPERSEDED
         """The path of the file `SUPERSEDED`."""
         self._missing: str | None = None
+        if not handed_over:
+            refuse_if_lost(self.path)
         try:
             if self.path.exists() and not self.path.is_dir():
                 raise StorageError(f"{self.path} is not a directory: give the path of a directory for this node alone")

@@ -123,6 +123,8 @@ class Scrubber:
         if self._store.table.leftover:  # each piece would have to skip these rows
             self._due = now + PASS_INTERVAL / 10
             return
+        if self._db is None:
+            self._store.check_files()  # don't open another file that has taken its place
         if self._part == 0:
             self._began = now
         self._size, self._until = 0, now + PIECE_SECONDS
@@ -289,6 +291,9 @@ OVERDUE_AFTER, OVERDUE = 420.0, (0.004, 0.1)
 LEFTOVER = 0.002, 0.25
 """The same limits for deleting leftover rows. That must be faster than the node can add rows."""
 
+LEFTOVER_WHEN_FULL = 0.002, 0.75
+"""Replaces `LEFTOVER` while the disk is full, because writes wait for the space."""
+
 
 class Shrinker:
     """Deletes leftover rows, and removes free pages from a node's file. Only the node's thread uses this class."""
@@ -302,16 +307,17 @@ class Shrinker:
         self._overdue_at = self._due + OVERDUE_AFTER
         self._commits = 0  # how many commits there had been at the last step
         self._forecast = Forecast()
+        self._deleting = False  # whether the last step deleted leftover rows
         self._longer = False  # whether the file will get shorter at the next checkpoint, because pages were removed
 
     def next_deadline(self) -> float:
         """Return the time at which the next step is due, on the node's clock."""
-        return self._due
+        return self._clock() if self._store.table.leftover and not self._deleting else self._due
 
     def step(self) -> None:
         """If a step is due, count the free pages, or remove some rows or pages. Raises `StorageError` if that fails."""
         now = self._clock()
-        if now < self._due:
+        if now < self._due and (self._deleting or not self._store.table.leftover):
             return
         store, idle = self._store, self._store.commits == self._commits
         if now >= self._check_at:
@@ -331,8 +337,10 @@ class Shrinker:
         if self._surplus <= 0:
             self._overdue_at = now + OVERDUE_AFTER
         under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES
-        seconds, share = LEFTOVER if store.table.leftover else IDLE if idle else under_load
-        if store.table.leftover:
+        seconds, share = IDLE if idle else under_load
+        self._deleting = bool(store.table.leftover)
+        if self._deleting:
+            seconds, share = LEFTOVER if store.room is None or store.room > 0 else LEFTOVER_WHEN_FULL
             store.delete_leftover(lambda: self._clock() > now + seconds)
         elif self._surplus > 0:
             self._surplus -= store.shorten(min(self._surplus, SHRINK_PAGES), lambda: self._clock() > now + seconds)
@@ -340,7 +348,7 @@ class Shrinker:
         if self._longer and self._surplus <= 0:
             self._longer = not store.checkpoint()
         self._commits = store.commits
-        if self._surplus > 0 or store.table.leftover:
+        if self._surplus > 0 or self._deleting:  # one more step after the last row, for writes that wait for room
             self._due = now + (self._clock() - now) / share
         else:
             self._due = self._check_at

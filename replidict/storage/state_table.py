@@ -31,10 +31,11 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 #
 # 1. If the edits of a step may not fit, its transaction only records them, in the fact `unfinished`. They are then made
 #    in pieces, with a checkpoint before each, and the fact is deleted last. Making an edit twice does no harm.
-# 2. A node finishes these edits before it does anything else, also after a crash. Other readers of the file see the
-#    tables as they will be afterwards.
-# 3. If a step removes very many rows, it also only records that, because deleting them would delay writes. These rows
-#    are left over, and are deleted a few at a time while the node runs. That is safe because no position is reused.
+# 2. Other readers of the file see the tables as they will be afterwards. After a crash, a node finishes the recorded
+#    edits before it does anything else. A running node does that only for the rows that the step overwrites.
+# 3. Rows that are to be deleted are left over instead, and are deleted a few at a time between other work. The same
+#    happens if a step removes very many rows. That is safe because positions and the ids of large values are never
+#    reused. A name may be reused: the step that writes it again also removes it from the record.
 # 4. This needs a file of feature level 3, because earlier releases don't know the fact.
 
 
@@ -47,8 +48,6 @@ ROW_PAGES = 3
 
 DELETE_AT_ONCE = 5_000
 """One transaction deletes at most this many rows. If a step removes more, it leaves them over (rule 3)."""
-
-FINISHED = "DELETE FROM fact WHERE name = 'unfinished'"
 
 
 class Edits(msgspec.Struct, array_like=True):
@@ -65,12 +64,20 @@ class Edits(msgspec.Struct, array_like=True):
     def __len__(self) -> int:
         return len(self.removed) + len(self.rewritten) + len(self.names) + len(self.values)
 
-    def pieces(self) -> Iterator[Edits]:
-        """Split the edits into pieces that each fit into the write-ahead log."""
+    def pieces(self, size: int) -> Iterator[Edits]:
+        """Split the edits into pieces of at most `size`."""
         for field in self.__struct_fields__:
             edits = getattr(self, field)
-            for start in range(0, len(edits), PIECE_ROWS):
-                yield Edits(**{field: edits[start : start + PIECE_ROWS]})
+            for start in range(0, len(edits), size):
+                yield Edits(**{field: edits[start : start + size]})
+
+    def drop(self, count: int) -> None:
+        """Forget the first `count` edits, in the order of `pieces`."""
+        for field in self.__struct_fields__:
+            edits = getattr(self, field)
+            dropped = min(count, len(edits))
+            del edits[:dropped]
+            count -= dropped
 
     def write(self, db: sqlite3.Connection) -> None:
         """Make the edits in the caller's transaction."""
@@ -83,11 +90,6 @@ class Edits(msgspec.Struct, array_like=True):
         put(db, *schema.PUT_STATE, self.rewritten)
         put(db, *schema.DELETE_KEPT, [(name,) for name in self.names])
         put(db, *DELETE_VALUE, [(each,) for each in self.values])
-
-    def record(self, db: sqlite3.Connection, compression: int) -> None:
-        """Only record the edits in the caller's transaction (rules 1 and 3)."""
-        data = zlib.compress(encode_large(self), compression)
-        db.execute(schema.PUT_FACT, ("unfinished", data, fact_crc("unfinished", data)))
 
 
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
@@ -164,8 +166,9 @@ class StateTable:
         """Roughly how many pages the steps have changed in a large table since the last `Store.checkpoint`."""
         self.unfinished = unfinished(connection)
         """The edits that the last step has only recorded. The owner must make them."""
-        self.leftover: list[int] = []
-        """The positions of removed rows that the owner has not deleted yet, in ascending order."""
+        self.leftover = Edits()
+        """The deletions that the owner has yet to make, whenever it has time."""
+        self._recorded_names: set[str] = set()  # the names in the fact `unfinished`
         self.fits: Callable[[int], bool] = lambda pages: True
         """Returns whether the disk has room for a transaction that changes this many pages."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
@@ -180,7 +183,7 @@ class StateTable:
         """Add the changes that were made by the most recently applied entries. `term` is the term of the last entry."""
         if self._large.waiting:
             changes.bytes -= self._large.bytes_saved(changes)
-        rows, size = len(changes.rows) + len(changes.deleted), changes.bytes
+        rows, size = _row_count(changes), changes.bytes
         self._gathered.append((term, changes))
         # Whether the buffered changes have added only a few rows.
         rewritten = changes.next_position - self._gathered[0][1].next_position <= GATHER_ROWS
@@ -202,10 +205,12 @@ class StateTable:
         )
 
     def clear(self) -> None:
-        """Forget all changes, because a snapshot has replaced the tables."""
+        """Forget all changes and leftover rows in the caller's transaction, because a snapshot replaces the tables."""
         self._gathered.clear()
         self._rows = self.bytes_behind = self._taken = 0
         self.due = False
+        self.leftover = Edits()
+        self.record_edits()
 
     @property
     def behind(self) -> bool:
@@ -216,7 +221,7 @@ class StateTable:
         """Forget the changes that the last step wrote. Called when its transaction has been committed."""
         for _ in range(self._taken):
             _, changes = self._gathered.popleft()
-            self._rows -= len(changes.rows) + len(changes.deleted)
+            self._rows -= _row_count(changes)
             self.bytes_behind -= changes.bytes
         self._taken = 0
         self._update_due()
@@ -247,7 +252,7 @@ class StateTable:
         for last_term, later in islice(self._gathered, 1, None):
             if not (
                 whole
-                or len(changes.rows) + len(changes.deleted) < least_rows
+                or _row_count(changes) < least_rows
                 or changes.bytes < least_bytes
                 or (len(pages) < STEP_PAGES and changes.bytes + later.bytes <= STEP_BYTES)
             ):
@@ -285,32 +290,45 @@ class StateTable:
             self._format.upgrade_to(2)
         names = [name for name, data in changes.kept.items() if data is None]
         edits, self._large.released = Edits(removed, [], names, self._large.released), []
-        rows = len(edits) + len(puts) - max(0, len(removed) - DELETE_AT_ONCE)
+        rows = min(len(edits), DELETE_AT_ONCE) + len(puts)
         may_record = rows > PIECE_ROWS and self._format.level >= 3
-        if may_record and not self.fits(rows * ROW_PAGES):
-            edits.removed, self.leftover = self._with_leftover(removed), []
+        too_full = may_record and not self.fits(rows * ROW_PAGES)
+        if too_full:
             # New rows are added at the end of the table, so they change few pages.
             (end,) = db.execute("SELECT coalesce(max(position), 0) FROM state").fetchone()
             # A row without a value refers to a large one, and must change in the same transaction as that reference.
-            edits.rewritten = sorted(row for row in puts if row[0] <= end and row[2])
+            self.unfinished = Edits(rewritten=sorted(row for row in puts if row[0] <= end and row[2]))
             puts = [row for row in puts if row[0] > end or not row[2]]
-            self.unfinished = edits
-            if edits:
-                edits.record(db, zlib.Z_BEST_SPEED)
+        leftover = self.leftover
+        if reused := self._recorded_names.intersection(changes.kept):
+            leftover.names = [name for name in leftover.names if name not in reused]
+        if postponed := too_full or (may_record and len(edits) > DELETE_AT_ONCE):
+            self.leftover = Edits(
+                sorted(leftover.removed + removed), [], sorted(leftover.names + names), leftover.values + edits.values
+            )
         else:
-            if may_record and len(removed) > DELETE_AT_ONCE:
-                edits.removed, self.leftover = [], self._with_leftover(removed)
-                Edits(self.leftover).record(db, zlib.Z_NO_COMPRESSION)
             edits.write(db)
+        if postponed or reused:
+            self.record_edits(compress=too_full)
         put(db, *schema.PUT_STATE, puts)
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
         schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
 
-    def _with_leftover(self, removed: list[int]) -> list[int]:
-        """Add the leftover rows to these, because a new fact `unfinished` replaces the old one."""
-        return sorted(self.leftover + removed) if self.leftover else removed
+    def record_edits(self, *, compress: bool = True) -> None:
+        """Store `unfinished` and `leftover` in the fact `unfinished`, or delete that fact if both are empty."""
+        self._recorded_names = set(self.leftover.names)
+        if edits := msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten):
+            data = zlib.compress(encode_large(edits), zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION)
+            self._db.execute(schema.PUT_FACT, ("unfinished", data, fact_crc("unfinished", data)))
+        else:
+            self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
+
+
+def _row_count(changes: Changes) -> int:
+    """Return how many rows these changes write or delete."""
+    return len(changes.rows) + len(changes.deleted) + len(changes.kept)
 
 
 def _pages(changes: Changes) -> set[int]:

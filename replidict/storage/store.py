@@ -11,6 +11,7 @@ Rules:
 4. If any other exception, such as `KeyboardInterrupt`, interrupts a write, this also counts as a failed write, because
    SQLite may or may not have rolled back the transaction.
 5. Values must not fill the disk completely (see `directory.RESERVE`). So call `has_room` before proposing a write.
+6. If the files are no longer at their path, `commit` raises `FilesLostError`. The owner must then call `rescue`.
 """
 
 from __future__ import annotations
@@ -26,11 +27,12 @@ from replidict.errors import StorageError
 from replidict.logging_thread import Logger
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import directory, large_values, log, schema, state_table
+from replidict.storage import ballast, directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues
+from replidict.storage.lost_files import OpenFiles
 from replidict.storage.schema import FileFormat, level_of, log_crc, put
-from replidict.storage.state_table import FINISHED, RANGE_ROWS, ROW_PAGES, Edits, StateTable, load_state
+from replidict.storage.state_table import RANGE_ROWS, ROW_PAGES, Edits, StateTable, load_state
 from replidict.version import LEVEL
 
 logger = Logger(__name__)
@@ -52,10 +54,11 @@ class Store:
         log_retain: int,
         mark: HighWaterMark | None = None,
         file: Path | None = None,
+        open_files: OpenFiles | None = None,
     ) -> None:
         """`connection` is an open connection to `uri` in autocommit mode, for example from `database.connect`. `close`
         closes both the connection and `mark`. `file` is the path of the database. If it is None, the free space on the
-        disk is not checked.
+        disk is not checked. Without `open_files`, the store doesn't notice if its files are lost.
 
         Raises `StorageError` if the contents of the file are damaged or contradict each other.
         """
@@ -71,7 +74,11 @@ class Store:
         self._interrupted = StorageError(f"{self.name}: a write was interrupted. This node has stopped")
         self.term_pending = False
         """Whether the term, the vote or the configuration has changed and is not on disk yet."""
-        self._file = file
+        self._file, self._open_files = file, open_files
+        self._nearly_full = False
+        """Whether the disk had so little free space when it was last measured that a write may need the ballast."""
+        self._ballast_bytes = 0  # how large the ballast should be
+        self._writing = self._ballast_released = False
         self._unmeasured = float("inf")
         """How many bytes may be written before the free space is measured again. Negative if part of the reserve is in
         use."""
@@ -83,6 +90,7 @@ class Store:
         """Whether `tidy` has copied the whole write-ahead log to the database, so that the next write can reuse the
         log's file from its beginning."""
         with self.errors("read"):
+            self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
             self.format = FileFormat(connection)
             facts = schema.read_facts(schema.fact_rows(connection))
             if missing := schema.FACTS.keys() - {"origin", "recovered"} - facts.keys():
@@ -162,7 +170,7 @@ class Store:
         if known is not None:
             return schema.another_node(address, known, node_id)
         self.pins[address] = node_id
-        with self.errors("write"), self._transaction():
+        with self._write(), self._transaction():
             self._put_facts(pins=schema.Pins(self.pins))
         return None
 
@@ -182,6 +190,15 @@ class Store:
             raise self._failed
         if not self.pending:
             return
+        if self._open_files is not None:
+            self._open_files.check_quickly()
+        if self._nearly_full:
+            with self._write():
+                self._commit(commit_index)
+        else:
+            self._commit(commit_index)
+
+    def _commit(self, commit_index: int) -> None:
         try:
             db = self._db
             # A single statement is a transaction by itself. That matters because each statement releases the GIL.
@@ -232,7 +249,7 @@ class Store:
         # The table must not move past a configuration entry until `commit` has stored the configuration (see `flush`).
         if self.table.due and not self.pending:
             self._unmeasured -= directory.COMMIT_BYTES
-            with self.errors("write"):
+            with self._write():
                 with self._transaction():
                     self._move_on(self.table.write_small_step())
                     self._compact()
@@ -264,7 +281,7 @@ class Store:
         # configuration, a restarted node no longer looks for it in the log.
         self.commit()
         while self.table.behind:
-            with self.errors("write"):
+            with self._write():
                 with self._transaction():
                     self._move_on(self.table.write_large_step())
                 self.table.written()
@@ -274,35 +291,35 @@ class Store:
         """Make the edits that the state table has only recorded, piece by piece. Call this before the first write.
         Raises `StorageError`."""
         if edits := self.table.unfinished:
-            with self.errors("write"):
-                for piece in [edits] if self.table.fits(len(edits) * ROW_PAGES) else edits.pieces():
+            with self._write():
+                fits = self.table.fits(len(edits) * ROW_PAGES)
+                for piece in [edits] if fits else edits.pieces(state_table.PIECE_ROWS):
                     self.checkpoint()
                     with self._transaction():
                         piece.write(self._db)
-                self._db.execute(FINISHED)
-            self.table.unfinished = Edits()
+                self.table.unfinished = Edits()
+                self.table.record_edits()
 
     def delete_leftover(self, until: Callable[[], bool]) -> None:
-        """Delete up to `DELETE_AT_ONCE` leftover rows of the state table, but stop early when `until` returns True. If
-        the disk is nearly full, delete them all, in pieces. Raises `StorageError`."""
-        rows = self.table.leftover
-        # Start with the oldest rows. That frees the last pages of the file last, so `shorten` finds them quickly.
-        part = rows[: state_table.DELETE_AT_ONCE]
-        with self.errors("write"):
-            if not self.table.fits(len(part) * ROW_PAGES):
-                self.table.unfinished, self.table.leftover = Edits(rows), []
-                self.finish_edits()
-                return
+        """Delete up to `DELETE_AT_ONCE` leftover rows, but stop early when `until` returns True. If the disk is nearly
+        full, delete only one piece. Raises `StorageError`."""
+        leftover, most = self.table.leftover, state_table.DELETE_AT_ONCE
+        with self._write():
+            if not self.table.fits(min(len(leftover), most) * ROW_PAGES):
+                most = state_table.PIECE_ROWS
+                self.checkpoint()
             with self._transaction():
                 deleted = 0
-                while deleted < len(part):
-                    Edits(part[deleted : deleted + RANGE_ROWS]).write(self._db)
-                    deleted = min(deleted + RANGE_ROWS, len(part))
-                    if until():
+                # Start with the oldest rows. That frees the file's last pages last, so `shorten` finds them quickly.
+                for piece in leftover.pieces(RANGE_ROWS):
+                    piece = next(piece.pieces(most - deleted))
+                    piece.write(self._db)
+                    deleted += len(piece)
+                    if deleted >= most or until():
                         break
-                del rows[:deleted]
-                if not rows:
-                    self._db.execute(FINISHED)
+                leftover.drop(deleted)
+                if not leftover:
+                    self.table.record_edits()
 
     def skip_revisions(self, machine: StateMachine) -> bool:
         """If this node has just founded a recovered cluster, raise the revision far above all known ones, and return
@@ -316,11 +333,39 @@ class Store:
             return False
         self.flush()
         revision = schema.later_number(machine.revision)
-        with self.errors("write"), self._transaction():
+        with self._write(), self._transaction():
             self._delete_entries(self.log.last_index)
             self._move_on(msgspec.structs.replace(self.applied, revision=revision, digest=b""))
         machine.skip_to(revision)
         return True
+
+    # -- lost files -------------------------------------------------------------------------------------------------
+
+    def check_files(self) -> None:
+        """Raise `FilesLostError` if the node's files are no longer at their path (rule 6)."""
+        if self._open_files is not None:
+            self._open_files.check()
+
+    def rescue(self, commit_index: int) -> None:
+        """Move everything into the database file, after the files were lost. If that file still exists somewhere, it is
+        then complete without its write-ahead log. Raises `StorageError`."""
+        self._file, self.room, self._unmeasured, self._nearly_full = None, None, float("inf"), False
+        open_files, self._open_files = self._open_files, None
+        try:
+            self.commit(commit_index)
+            self.write_changes()
+            # Empty the log, so that SQLite won't apply it to another database that has taken this one's place.
+            with self._write(), suppress(sqlite3.OperationalError):
+                self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        finally:
+            self._open_files = open_files
+
+    def copy_to(self, target: Path) -> str:
+        """Copy the database to a new file, and return a URI for reading it. Unlike `uri`, this works after the files
+        were lost. Raises `sqlite3.Error` or `OSError`."""
+        with directory.new_database(target) as copy:
+            self._db.backup(copy)
+        return f"{target.absolute().as_uri()}?immutable=1"
 
     # -- room on the disk -------------------------------------------------------------------------------------------
 
@@ -341,7 +386,9 @@ class Store:
             with suppress(OSError):  # see `measure`
                 free, reserve = directory.reserve_of(self._file.parent)
                 pages, _, page_bytes = directory.count_pages(self._db)
-                return min(changed_pages, pages) * page_bytes <= free - reserve
+                if min(changed_pages, pages) * page_bytes > free - reserve:
+                    self._release_ballast()  # the disk may have filled up since it was measured
+                    return False
         return True
 
     def measure(self) -> float:
@@ -349,31 +396,49 @@ class Store:
         `StorageError`."""
         room = None
         if self._file is not None:
-            # `OSError` is raised if the directory was removed or renamed. The open database is still usable then.
+            # `OSError` is raised if the directory was removed or renamed, which `check_files` reports.
             with self.errors("read"), suppress(OSError):
                 log_reusable = self._log_copied and self._tidy_since == self.commits
                 free, self._reserve = directory.room(self._db, self._file, log_reusable)
                 # Changes that are not in the state table yet must still be written twice (see `directory.room`).
                 room = free - 2 * self.table.bytes_behind
+                self._adjust_ballast(self._file)
         self.room, left = room, float("inf") if room is None else room
         self._unmeasured = min(left, directory.MEASURE_EVERY)
         return left
 
+    def _adjust_ballast(self, file: Path) -> None:
+        """Resize the ballast, and find out whether writes need it. Raises `OSError`."""
+        free, reserve = directory.reserve_of(file.parent)
+        (pages,) = self._db.execute("PRAGMA page_count").fetchone()
+        promised = 2 * self.table.bytes_behind  # for values that were accepted, but are not in the state table yet
+        self._ballast_bytes = min(reserve, 2 * pages * self._page_bytes) + promised
+        held = ballast.hold(file.parent, self._ballast_bytes)
+        self._nearly_full = free - held < reserve + held
+
+    def _release_ballast(self) -> None:
+        """Release the ballast until the current `_write` block ends."""
+        if self._file is not None and not self._ballast_released:
+            self._ballast_released = True
+            ballast.release(self._file.parent)
+
     def tidy(self, retain_bytes: int | None = None) -> None:
         """Free disk space: flush pending changes to the state table, delete old log entries, and run a checkpoint.
-        Raises `StorageError`."""
-        self.flush()
-        with self.errors("write"), self._transaction():
-            while self._compact(retain_bytes):
-                pass
-        self._log_copied = self.checkpoint()
+        Leftover rows stay, because deleting them may take long. Raises `StorageError`."""
+        self.commit()
+        with self._write():
+            self.write_changes()
+            with self._transaction():
+                while self._compact(retain_bytes):
+                    pass
+            self._log_copied = self.checkpoint()
         self._tidy_since = self.commits
 
     def checkpoint(self) -> bool:
         """Run a checkpoint, which copies the write-ahead log to the database file. The database file grows and shrinks
         only during checkpoints. Returns False if a reader or a full disk prevented a complete copy."""
         self.table.pages_changed = 0
-        with self.errors("write"), suppress(sqlite3.OperationalError):
+        with self._write(), suppress(sqlite3.OperationalError):
             (_, frames, copied) = self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
             return bool(frames == copied)
         return False
@@ -390,7 +455,7 @@ class Store:
         For each page, SQLite searches its freelist, starting with the pages that were freed last. With 200 MiB of free
         pages, that takes between 0.03 and 0.5 ms, depending on the order in which they were freed.
         """
-        with self.errors("write"), self._transaction():
+        with self._write(), self._transaction():
             for taken in range(pages):
                 if until():
                     return taken
@@ -431,11 +496,26 @@ class Store:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Run the block in a transaction. Use this only inside an `errors` block, because it does not roll back."""
+        """Run the block in a transaction. Use this only inside a `_write` block, because it does not roll back."""
         self._db.execute("BEGIN IMMEDIATE")
         yield
         self._db.execute("COMMIT")
         self.commits += 1
+
+    @contextmanager
+    def _write(self, verb: str = "write") -> Iterator[None]:
+        """Like `errors`, for a block that writes. If the disk is nearly full, the block gets the ballast's space."""
+        outermost, self._writing = not self._writing, True
+        try:
+            with self.errors(verb):
+                if self._nearly_full:
+                    self._release_ballast()
+                yield
+        finally:
+            if outermost:
+                released, self._writing, self._ballast_released = self._ballast_released, False, False
+                if released and self._file is not None:
+                    ballast.hold(self._file.parent, self._ballast_bytes)
 
     @contextmanager
     def errors(self, verb: str) -> Iterator[None]:
@@ -490,12 +570,12 @@ class Store:
         if self._failed is not None:
             raise self._failed
         self._db.execute("ATTACH ? AS snapshot", (snapshot_uri,))
-        with self.errors("install a snapshot"):
+        with self._write("install a snapshot"):
             self._count_cut()
             with self._transaction():
                 self.applied = applied = self._copy_snapshot()
+                self.table.clear()
             self._db.execute("DETACH snapshot")
-            self.table.clear()
             self.large.clear()
             self.term_pending = False
             self.log.reset(schema.LogStart(applied.index, applied.term), [], [])
@@ -538,13 +618,18 @@ class Store:
         """
         try:
             if self._failed is None:
+                self.measure()
                 self.flush()
+                if self._nearly_full:
+                    self.checkpoint()  # closing would do this, too, but without the ballast
         except StorageError as error:
             logger.warning("%s", error)
         finally:
             self._db.close()
             if self._mark is not None:
                 self._mark.close()
+        if self._nearly_full and self._file is not None:
+            ballast.hold(self._file.parent, self._ballast_bytes)  # closing has deleted the write-ahead log
 
     def abandon(self) -> None:
         """Close the high-water mark in a forked child, which must not touch SQLite's connection."""

@@ -208,7 +208,7 @@ def test_edits_in_pieces_are_one_step_for_every_reader(tmp_path: Path, monkeypat
         one.store.table.fits = lambda pages: False
         one.store.checkpoint = lambda: images.append(image(tmp_path / "node", tmp_path / str(len(images))))  # type: ignore[method-assign, assignment, return-value]
         one.store.flush()
-        assert len(images) == 8, "two pieces each of removed rows, rewritten ones, deadlines and large values"
+        assert len(images) == 7, "two pieces of rewritten rows, and five of deletions"
         for path in [*images, image(tmp_path / "node", tmp_path / "end")]:
             uri = f"{(path / FILE_NAME).as_uri()}?mode=ro"
             assert snapshot.create(uri, tmp_path / "snapshot").keys == 7
@@ -249,18 +249,37 @@ def test_the_rows_of_many_keys_are_deleted_a_few_at_a_time(
             one.store.delete_leftover(until=lambda: True)
             check(after)
         one.store.table.fits = lambda pages: then == "room" and pages <= 800  # enough for a part, but not for all
+        left = 1000
         if then == "full while deleting":
-            one.store.delete_leftover(until=lambda: True)
-            check(600)
+            one.store.table.fits = lambda pages: False
+            one.store.delete_leftover(until=lambda: False)
+            check(left := left - state_table.PIECE_ROWS)
         one.perform(cmd.DeletePrefix("c/"))
         one.store.write_changes()
-        check(1000 if then == "room" else 300)
-        if then == "room":
-            one.store.delete_leftover(until=lambda: False)
-            check(750)
+        check(left)
+        one.store.delete_leftover(until=lambda: False)
+        check(left - (250 if then == "room" else state_table.PIECE_ROWS))
         one.store.flush()
         check(300)
         assert not state_table.unfinished(one.connection)
+
+
+def test_a_leftover_name_may_be_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a key gets a new deadline while the row of its old one is left over, the new row stays, also after a crash."""
+    monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 250)
+    with rig(tmp_path / "node") as one:
+        raised(one, 3).perform(*[cmd.Expiring(put(f"k{number}", 1), 1000, None) for number in range(300)])
+        one.store.flush()
+        one.perform(*[put(f"k{number}", 2) for number in range(300)])
+        one.store.write_changes()
+        assert len(one.store.table.leftover.names) == 300
+        one.perform(cmd.Expiring(put("k7", 3), 1000, None))
+        one.store.write_changes()
+        crashed = image(tmp_path / "node", tmp_path / "crashed")
+        digest = one.machine.digest()
+    for path in (crashed, tmp_path / "node"):
+        with rig(path) as again:
+            assert again.machine.digest() == digest
 
 
 def test_removing_many_keys_and_their_rows_takes_two_steps(tmp_path: Path) -> None:

@@ -1,0 +1,58 @@
+"""The ballast file, which holds a node's reserve of disk space so that other programs can't take it.
+
+Rules:
+
+1. The file has no content. Its space counts as free for the node (see `directory.reserve_of`).
+2. It is only as large as the node may need. Deleting never changes more pages than the database has, so a small dict
+   has a small ballast. The space is allocated, not written, where the system can do that.
+3. On a full disk, the node releases the ballast just before a write, and takes back what is left right afterwards. A
+   program that keeps writing would otherwise use up the space.
+4. Errors are ignored: without a ballast, a node still works for as long as the disk has room.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from replidict.operating_system import BINARY, allocate
+
+NAME = "ballast"
+
+STEP = 1024 * 1024
+"""The smallest ballast, and the unit in which it grows, in bytes."""
+
+
+def size(directory: Path) -> int:
+    """Return how many bytes the ballast in this directory holds. A copy of the file may be sparse, and hold none."""
+    try:
+        found = (directory / NAME).stat()
+    except OSError:
+        return 0
+    return min(found.st_size, 512 * getattr(found, "st_blocks", found.st_size))
+
+
+def hold(directory: Path, wanted: int) -> int:
+    """Make the ballast hold about `wanted` bytes, or as many as the disk has. Returns how many it holds."""
+    wanted += -wanted % STEP
+    held = size(directory)
+    if wanted <= held <= 2 * wanted:
+        return held
+    with suppress(OSError):
+        descriptor = os.open(directory / NAME, os.O_RDWR | os.O_CREAT | BINARY, 0o600)
+        try:
+            os.ftruncate(descriptor, min(held, wanted))
+            # If only a part fits, leave a few blocks for the file system's own records of the file.
+            if (possible := min(wanted, held + shutil.disk_usage(directory).free - 16 * 1024)) > held:
+                allocate(descriptor, possible)
+        finally:
+            os.close(descriptor)
+    return size(directory)
+
+
+def release(directory: Path) -> None:
+    """Give the ballast's space back to the disk."""
+    with suppress(OSError):
+        os.truncate(directory / NAME, 0)

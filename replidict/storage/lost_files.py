@@ -1,0 +1,162 @@
+"""Notices that the files of a running node were deleted, renamed or replaced, and tells processes that open its path.
+
+The system lets a process write to a file that no longer has a name, so SQLite reports no error. But nobody would find
+these writes after a restart.
+
+Rules:
+
+1. Before each commit, the node checks that the database and the write-ahead log at its path are the ones that it has
+   open. That usually takes one `stat`, of the directory, whose change time moves whenever a name in it changes.
+2. File systems round that time, so a second change may not move it. A very recent change time is therefore not trusted.
+   For file systems that round to whole seconds, the node also checks the files themselves once a second.
+3. A deleted directory takes its lock with it, and a new process would found an empty dict in its place. So on Linux a
+   node listens on an abstract socket that is named after its path, and a process asks there before it locks the
+   directory. If no answer comes, the process continues.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import struct
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from pysyncobj.poller import POLL_EVENT_TYPE, Poller
+
+from replidict.errors import StorageError
+from replidict.fork_hooks import closed_in_child
+from replidict.operating_system import user_id
+
+RECENT_NS = 20_000_000
+"""A change time is not trusted until it is this old, in nanoseconds (rule 2). Linux rounds it to at most 10 ms."""
+
+ANSWER_WITHIN = 1.0
+"""How long a process waits for the node that has its path open, in seconds (rule 3)."""
+
+
+class FilesLostError(StorageError):
+    """The files of a running node are no longer at their path. Unlike other storage errors, this one doesn't stop the
+    node but makes it read-only, because its copy may be the last one."""
+
+
+class OpenFiles:
+    """The identities of the files that a node has open. Only the node's thread uses this class."""
+
+    def __init__(self, database: Path) -> None:
+        """Call this when SQLite has opened `database` and its write-ahead log. Raises `OSError`."""
+        self._directory = str(database.parent)
+        self._opened = {path: path.stat() for path in (database.parent, database, Path(f"{database}-wal"))}
+        self._checked: tuple[int, int, int] | None = None  # the directory's device, inode and change time
+
+    def check_quickly(self) -> None:
+        """Like `check`, but with a single system call if the directory has not changed (rule 1)."""
+        try:
+            found = os.stat(self._directory)
+        except OSError:
+            self.check()
+            return
+        current = found.st_dev, found.st_ino, found.st_ctime_ns
+        if current != self._checked:
+            recent = abs(time.time_ns() - found.st_ctime_ns) < RECENT_NS
+            self.check()
+            self._checked = None if recent else current
+
+    def check(self) -> None:
+        """Raise `FilesLostError` if the directory, the database or the write-ahead log is no longer at its path."""
+        for path, opened in self._opened.items():
+            try:
+                if not os.path.samestat(path.stat(), opened):
+                    raise _lost(f"{path} was replaced")
+            except (FileNotFoundError, NotADirectoryError):
+                raise _lost(f"{path} was removed or renamed") from None
+            except OSError:
+                pass  # the file may well be there, for instance if this process has given up its privileges
+
+
+def _lost(what: str) -> FilesLostError:
+    return FilesLostError(
+        f"{what} while process {os.getpid()} had the node open. That node is now read-only: it accepts no writes and "
+        "takes no part in its cluster. Its data may be lost when it is closed, so first save it with `backup()` or "
+        "`replidict backup`. Then close it and restore the backup, or let a new node join the cluster in its place"
+    )
+
+
+class PathListener:
+    """Tells processes that are about to open a node's path whether this node has lost its files (rule 3)."""
+
+    def __init__(self, directory: Path, poller: Poller, check: Callable[[], None]) -> None:
+        """`check` raises `FilesLostError` to turn the process away."""
+        self._name, self._poller, self._check = _socket_name(directory), poller, check
+        self._socket: socket.socket | None = None
+        self.listen()
+
+    def listen(self) -> None:
+        """Start listening if possible. The name may still belong to a previous node, so call this regularly."""
+        if sys.platform == "linux" and self._socket is None:
+            with suppress(OSError):
+                sock = closed_in_child(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+                try:
+                    sock.setblocking(False)
+                    sock.bind(self._name)
+                    sock.listen()
+                except OSError:
+                    sock.close()
+                    raise
+                self._socket = sock
+                self._poller.subscribe(sock.fileno(), self._answer, POLL_EVENT_TYPE.READ)
+
+    def _answer(self, descriptor: int, events: int) -> None:
+        if self._socket is None:
+            return
+        try:
+            sock, _ = self._socket.accept()
+        except OSError:
+            self.close()  # out of descriptors: the poller would report this connection again and again
+            return
+        with closing(sock), suppress(OSError):
+            sock.setblocking(False)
+            try:
+                self._check()
+            except FilesLostError as error:
+                if _is_same_user(sock):
+                    sock.send(str(error).encode(errors="replace"))
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        sock, self._socket = self._socket, None
+        if sock is not None:
+            if sock.fileno() >= 0:
+                self._poller.unsubscribe(sock.fileno())
+            sock.close()
+
+
+def refuse_if_lost(directory: Path) -> None:
+    """Raise `StorageError` if a node that has lost its files still runs at this path (rule 3)."""
+    if sys.platform == "linux":
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+            sock.settimeout(ANSWER_WITHIN)
+            sock.connect(_socket_name(directory))
+            if _is_same_user(sock) and (why := sock.recv(16 * 1024)):
+                raise StorageError(f"{directory} can't be opened, because {why.decode(errors='replace')}")
+
+
+def _socket_name(directory: Path) -> bytes:
+    """Return the abstract address for a directory. In another mount namespace, the same path is another directory."""
+    namespace = ""
+    with suppress(OSError):
+        namespace = os.readlink("/proc/self/ns/mnt")
+    identity = os.fsencode(f"{namespace} {user_id()} {os.path.realpath(directory)}")
+    return b"\0replidict-" + hashlib.sha256(identity).hexdigest().encode()
+
+
+def _is_same_user(sock: socket.socket) -> bool:
+    """Whether the other end runs as this user. Abstract sockets have no permissions."""
+    if sys.platform != "linux":
+        return False
+    _, user, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return bool(user == user_id())

@@ -1,0 +1,92 @@
+"""A node keeps working on a disk that another program has filled, and deleting never holds it up for long."""
+
+import os
+import shutil
+import sys
+from contextlib import suppress
+
+import pytest
+
+from replidict import DiskFull, Options, ReplicatedDict
+from replidict.storage import ballast, state_table
+from replidict.storage.directory import RESERVE
+from replidict.storage.state_table import PIECE_ROWS, Edits
+from tests.support.clusters import wait_until
+from tests.support.storage import small_disk
+
+needs_root = pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root may mount a small disk")
+
+
+def fill(disk):
+    with suppress(OSError), open(disk / "other.log", "ab", buffering=0) as file:
+        while True:
+            file.write(bytes(1 << 20))
+    assert shutil.disk_usage(disk).free == 0
+
+
+def test_the_ballast_follows_the_size_of_the_dict(tmp_path):
+    """A small dict costs little, and a ballast that was deleted or copied as a sparse file is allocated again."""
+    with ReplicatedDict(tmp_path) as d:
+        assert ballast.size(tmp_path) == ballast.STEP
+        d.update({number: bytes(100_000) for number in range(60)})
+    (tmp_path / ballast.NAME).unlink()
+    with (tmp_path / ballast.NAME).open("wb") as sparse:
+        sparse.truncate(RESERVE)
+    with ReplicatedDict(tmp_path):
+        assert ballast.size(tmp_path) == RESERVE
+
+
+@needs_root
+@pytest.mark.parametrize("durability", ["fsync", "process"])
+def test_another_program_takes_every_free_byte_again_and_again(tmp_path, durability):
+    """Keys can be read and deleted, also after restarts. Values are accepted again once there is room."""
+    disk, options = tmp_path / "disk", Options(durability=durability)
+    with small_disk(disk, "64m"):
+        with ReplicatedDict(disk / "n", options=options) as d:
+            d.update({number: bytes(1000) for number in range(2000)})
+            fill(disk)  # the values are not in the database file yet
+            del d[0]
+        keys = list(range(1, 2000))
+        for _ in range(3):
+            fill(disk)
+            with ReplicatedDict(disk / "n", options=options) as d:
+                assert list(d) == keys
+                with pytest.raises(DiskFull):
+                    d["new"] = bytes(1_000_000)
+                for _ in range(30):
+                    fill(disk)
+                    del d[keys.pop()]
+                assert d.delete_many(keys[::5]) == len(keys[::5])
+                del keys[::5]
+        with ReplicatedDict(disk / "n", options=options) as d:
+            assert list(d) == keys
+            (disk / "other.log").unlink()
+            d["new"] = bytes(1_000_000)
+
+
+@needs_root
+@pytest.mark.parametrize("ttl", [None, 3600])
+def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, ttl):
+    """No step of the node deletes more than a piece. A write that needs the room waits for it, instead of failing."""
+    with small_disk(tmp_path / "disk", "24m"), ReplicatedDict(tmp_path / "disk" / "n", timeout=60) as d:
+        with suppress(DiskFull):
+            while True:
+                d.set_many({f"k/{len(d) + number}": bytes(600) for number in range(1000)}, ttl=ttl)
+        keys, node = len(d), d._host.node
+        node.call_and_wait(node.store.flush)
+        deleted, write, step = [0], Edits.write, node.step
+
+        def counted_write(edits, db):
+            deleted[-1] += len(edits)
+            write(edits, db)
+
+        def counted_step():
+            deleted.append(0)
+            step()
+
+        monkeypatch.setattr(Edits, "write", counted_write)
+        monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 5 * PIECE_ROWS)
+        node.step = counted_step
+        d.sub("k/").clear()
+        wait_until(lambda: sum(deleted) >= keys * (1 if ttl is None else 2), "all rows are deleted")
+        assert max(deleted) <= 5 * PIECE_ROWS < keys / 5
