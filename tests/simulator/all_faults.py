@@ -51,6 +51,7 @@ class AllFaults(Nemesis):
             other = random.Random(f"{cluster.seed} refusals")
             kinds += [kind for kind in refusals if other.random() < 0.2]
             kinds += [kind for kind in ("clone", "narrow link") if other.random() < 0.25]
+            kinds += [kind for kind in ("disk hangs", "disk of the leader hangs") if other.random() < 0.2]
         pace = rng.choice((0.3, 1.0, 2.0, 5.0)), rng.choice((0.05, 0.5, 2.0, 5.0))
         super().__init__(cluster, rng, drift=drift, kinds=kinds, pace=pace)
         self._table |= {

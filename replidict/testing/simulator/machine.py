@@ -242,6 +242,9 @@ class Machine:
         self.incarnation = 0
         self.lag = 0.0
         self.slowness = 1.0
+        self.next_hang = 0.0
+        """For how many seconds the disk hangs in the next commit. Unlike a pause, this stops only the node's thread,
+        and does so in the middle of a step."""
         self.differs = False
         """Set if this node is configured differently from the others. It may then stop with a `StorageError` even if
         its disk has no fault."""
@@ -380,6 +383,9 @@ class Machine:
 
     def _fsync(self) -> None:
         self.lag += self.cluster.fsync_time * self.slowness * (0.5 + self.rng.random())
+        if self.next_hang:
+            self.cluster.trace.note(self.address, "disk hangs", f"for {self.next_hang:.3f} s")
+            self.lag, self.next_hang = self.lag + self.next_hang, 0.0
 
     def crash(self, *, silently: bool = False) -> None:
         """Kill the process or, with `silently`, cut the machine's power."""

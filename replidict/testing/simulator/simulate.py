@@ -26,6 +26,10 @@ from replidict.testing.simulator.programs import Program, Workload
 # `Nemesis`: injects faults into the machines and the network.
 
 
+LONGEST_HANG = 4.0
+"""The longest time for which a disk hangs, in seconds. That is enough for several elections, and for a lease to end."""
+
+
 class Nemesis:
     """Injects random faults until `stop` is called."""
 
@@ -50,6 +54,8 @@ class Nemesis:
             "pause of the leader": partial(self._pause, self._leader),
             "clock rate": self._rate,
             "slow node": self._slow_node,
+            "disk hangs": partial(self._hang, self._machine),
+            "disk of the leader hangs": partial(self._hang, self._leader),
             "node cut off": partial(self._isolate, self._machine),
             "leader cut off": partial(self._isolate, self._leader),
             "split": self._split,
@@ -64,7 +70,7 @@ class Nemesis:
         cluster = self._cluster
         cluster.network.heal()
         for machine in cluster.machines.values():
-            machine.slowness = 1.0
+            machine.slowness, machine.next_hang = 1.0, 0.0
             machine.resume()
             self._start(machine)
         self._stopped = True
@@ -142,6 +148,13 @@ class Nemesis:
         machine.slowness = self._rng.choice((1.0, 5.0, 30.0))
         return True
 
+    def _hang(self, choose: Callable[[], Machine | None]) -> bool:
+        machine = choose()
+        if machine is None or machine.node is None:
+            return False
+        machine.next_hang = self._rng.uniform(0.0, LONGEST_HANG)
+        return True
+
     # -- the network ------------------------------------------------------------------------------------------------
 
     def _block(self, directions: list[tuple[str, str]]) -> bool:
@@ -207,7 +220,7 @@ FAULTS: dict[str, tuple[str, ...]] = {
     "pause": ("pause", "pause of the leader"),
     "partition": ("node cut off", "leader cut off", "split", "one-way", "connection lost"),
     "slow network": ("slow link", "narrow link"),
-    "slow disk": ("slow node",),
+    "slow disk": ("slow node", "disk hangs", "disk of the leader hangs"),
     "clock": ("clock rate",),
 }
 """The kinds of faults that `simulate` accepts, each with its variants in `Nemesis`."""
