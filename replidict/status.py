@@ -147,6 +147,19 @@ class Status:
     """The address of the leader that other members follow, if this node has no connection to it. Until that link is
     back, this node can't write, although the cluster can."""
 
+    read_only: str | None = None
+    """None normally. If the node's files were deleted, renamed or replaced while it ran, this text says so. The node
+    then refuses all writes and has left its cluster, but plain reads and `backup` still work."""
+
+    stuck_on: Literal["disk", "code", "process"] | None = None
+    """None normally. If the node has made no progress for five seconds, or for four election timeouts if that is
+    longer, this is what it waits for: its `"disk"`, or other `"code"` that blocks its thread, such as a finalizer. In
+    an attached process it is `"process"`: the process that runs the node is silent, because it is paused or stuck. A
+    stuck node reports no leader."""
+
+    stuck_seconds: float = 0.0
+    """For how many seconds the node has been stuck, or 0."""
+
 
 @dataclass(frozen=True)
 class LockInfo:

@@ -76,6 +76,8 @@ class Collector(registry.Collector):
             ("disk_wait_seconds", "How long this node's recent writes to its disk took", status.disk_wait),
             ("lock_waiters", "Requests that wait for a lock or a permit", status.waiting),
             ("has_leader", "Whether this node knows a leader", status.leader is not None),
+            ("read_only", "Whether this node has lost its files, and refuses writes", status.read_only is not None),
+            ("stuck_seconds", "For how long this node has been stuck, usually on its disk", status.stuck_seconds),
             ("peers", "Other members", len(status.peers)),
             ("peers_connected", "Other members it is connected to", len(status.connected)),
         ):

@@ -25,9 +25,10 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from replidict.api.internals import let_attach, read_certificates
 from replidict.api.replicated_dict import ReplicatedDict, ServedDict
-from replidict.errors import ReplidictError, SecurityError
+from replidict.errors import ReplidictError, SecurityError, StorageError
 from replidict.http.app import asgi
 from replidict.http.problems import MEDIA_TYPE, Problem
+from replidict.http.shutdown import FORCED, ShutdownDeadline
 from replidict.http.streams import STREAM
 from replidict.logging_thread import LogThrottle
 from replidict.operating_system import descriptor_limit, listen_alone
@@ -478,10 +479,15 @@ def notify(*news: str) -> None:
 # 3. The process tells systemd that it is ready as soon as it serves HTTP, even without a leader. Otherwise systemd
 #    would kill the first node of a cluster before the others start.
 # 4. On SIGHUP the process reloads its certificates. If they can't be used, it logs an error and keeps the old ones.
+# 5. A shutdown has a deadline (see `shutdown`).
 
 
 HAND_OVER_SECONDS = 5.0
 CHECK_INTERVAL = 0.5
+
+STOP_SIGNALS = [signal.SIGTERM, signal.SIGINT]
+if sys.platform == "win32":
+    STOP_SIGNALS.append(signal.SIGBREAK)
 
 
 def run(
@@ -494,19 +500,33 @@ def run(
     HTTP can't be served.
     """
     signals = _Signals(name)
-    try:
-        with listening(http) as bound:
-            token = token_of(token_file)
-            check_protected(bound, token)
-            with ServedDict[Any, Any](directory, options=options, **node) as d:
-                if sys.platform != "win32":
-                    _share(name, d)
-                host, port = bound.getsockname()[:2]
-                server = HttpServer(asgi(d, token=token), bound, options)
-                signals.opened(d, server)
-                _serve(name, d, server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-    except _StoppedEarly:
-        logger.info("%s: stopped before it was open", name)
+    with ShutdownDeadline(name, STOP_SIGNALS) as deadline:
+        try:
+            with listening(http) as bound:
+                token = token_of(token_file)
+                check_protected(bound, token)
+                with ServedDict[Any, Any](directory, options=options, **node) as d:
+                    if sys.platform != "win32":
+                        _share(name, d)
+                    host, port = bound.getsockname()[:2]
+                    server = HttpServer(asgi(d, token=token), bound, options)
+                    d.on_stop(lambda error: deadline.begin())
+                    signals.opened(d, server)
+                    _serve(name, d, server, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+                    last_lines = _hand_over(d)
+            if (stuck_on := d.status().stuck_on) is not None:
+                raise StorageError(f"{directory}: the node could not be closed, because it is stuck on its {stuck_on}")
+            last_lines.append((logging.INFO, "stopped"))
+        except _StoppedEarly:
+            last_lines = [(logging.INFO, "stopped before it was open")]
+        except ReplidictError:
+            if signals.is_open:
+                deadline.node_closed(FORCED)
+                logger.info("%s: stopped", name)  # if the log is blocked, block here, where the deadline still applies
+            raise
+        deadline.node_closed(0)
+        for level, line in last_lines:
+            logger.log(level, "%s: %s", name, line)
 
 
 class _StoppedEarly(BaseException):
@@ -520,12 +540,15 @@ class _Signals:
         self._name = name
         self._opened: tuple[ReplicatedDict[Any, Any], HttpServer] | None = None
         self._renewed = False
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in STOP_SIGNALS:
             signal.signal(number, self._stop)
-        if sys.platform == "win32":
-            signal.signal(signal.SIGBREAK, self._stop)
-        else:
+        if sys.platform != "win32":
             signal.signal(signal.SIGHUP, self._read_certificates)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the node was opened."""
+        return self._opened is not None
 
     def opened(self, d: ReplicatedDict[Any, Any], server: HttpServer) -> None:
         """Call this as soon as the node is open. Before this call, SIGTERM and SIGINT abort startup. Afterwards, they
@@ -566,13 +589,18 @@ def _serve(name: str, d: ReplicatedDict[Any, Any], server: HttpServer, at: str) 
     notify("READY=1", f"STATUS={serves}")
     while not server.wait(CHECK_INTERVAL):  # on Windows, signals are handled only between waits
         pass
-    status = d.status()
-    if status.role in ("stopped", "removed"):
+    if d.status().role in ("stopped", "removed"):
         d.barrier(timeout=0)  # raises the error that stopped the node
-    if status.is_leader and status.peers:
-        try:
-            d.transfer_leadership(timeout=HAND_OVER_SECONDS)
-            logger.info("%s: %s leads now", name, d.status().leader)
-        except ReplidictError as error:
-            logger.warning("%s: could not hand over leadership: %s", name, error)
-    logger.info("%s: stopped", name)
+
+
+def _hand_over(d: ReplicatedDict[Any, Any]) -> list[tuple[int, str]]:
+    """Transfer leadership if this node has it. Returns the lines to log, with their levels. They are logged after the
+    node is closed, because logging may block."""
+    status = d.status()
+    if not (status.is_leader and status.peers):
+        return []
+    try:
+        d.transfer_leadership(timeout=HAND_OVER_SECONDS)
+    except ReplidictError as error:
+        return [(logging.WARNING, f"could not hand over leadership: {error}")]
+    return [(logging.INFO, f"{d.status().leader} leads now")]

@@ -1,0 +1,75 @@
+"""Ends the process of `replidict serve` if its shutdown takes too long.
+
+Any step of a shutdown may block for ever: a write to a hanging disk, or a log line that nobody reads. Python runs
+signal handlers only in the main thread, which may be the one that is blocked. So a separate thread learns of signals
+from `signal.set_wakeup_fd`. Exiting at any point is safe, because everything that was acknowledged is already on disk.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Self
+
+from replidict.threads import OWN_THREADS, Latch
+
+SHUTDOWN_SECONDS = 20.0
+"""How long a shutdown may take. systemd's unit in the runbook, Docker Compose and Kubernetes wait for 30 seconds."""
+
+LAST_LINE_SECONDS = 2.0
+"""How long a last log line may take."""
+
+FORCED = 1
+"""The exit status if the node could not be closed in time."""
+
+
+class ShutdownDeadline:
+    """A context manager for the main thread. The process exits if the block is not left within `SHUTDOWN_SECONDS` after
+    one of `signals` has arrived, or after `begin`."""
+
+    def __init__(self, name: str, signals: Collection[int]) -> None:
+        self._name, self._signals = name, signals
+        self._receiver, self._sender = socket.socketpair()
+        self._sender.setblocking(False)
+        self._closed, self._left = Latch(), Latch()
+        self._status = FORCED
+
+    def __enter__(self) -> Self:
+        self._previous = signal.set_wakeup_fd(self._sender.fileno())
+        threading.Thread(target=self._watch, name=f"{OWN_THREADS}shutdown", daemon=True).start()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        signal.set_wakeup_fd(self._previous)
+        self._left.set()
+        self._closed.set()
+        self._sender.close()
+
+    def begin(self) -> None:
+        """Start the countdown without a signal. Any thread may call this."""
+        with suppress(OSError):  # the block has been left
+            self._sender.send(bytes([signal.SIGTERM]))
+
+    def node_closed(self, status: int) -> None:
+        """Only the last log line remains. If that blocks, exit with this status."""
+        self._status = status
+        self.begin()
+        self._closed.set()
+
+    def _watch(self) -> None:
+        with self._receiver:
+            while (number := self._receiver.recv(1)) and number[0] not in self._signals:
+                pass
+        if not self._closed.wait(SHUTDOWN_SECONDS):
+            # Use neither `logging` nor `sys.stderr`: a blocked thread may hold their locks.
+            line = f"{self._name}: the shutdown has not finished within {SHUTDOWN_SECONDS:g} s: exiting at once\n"
+            writer = threading.Thread(target=os.write, args=(2, line.encode(errors="replace")), daemon=True)
+            writer.start()
+            writer.join(LAST_LINE_SECONDS)
+            os._exit(FORCED)
+        if not self._left.wait(LAST_LINE_SECONDS):
+            os._exit(self._status)
