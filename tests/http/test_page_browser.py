@@ -146,7 +146,8 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             assert seen == [elected]
             assert took < FOLLOWS_WITHIN, f"the page followed after {took:.1f} s"
             browser.shows("#elections li", elected)
-            browser.shows("#notice", f"no connection to {addresses[leader]}. Writes go on as long as 2 of the 3 voters")
+            notice = f"no connection to {addresses[leader]}. Writes continue as long as 2 of the 3 voters"
+            browser.shows("#notice", notice)
             assert browser.driver.execute_script("return window.sameDocument") is True
             assert browser.hosts() == {urls[shown].removeprefix("http://")}
             held.release()
@@ -165,7 +166,7 @@ def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: web
     """
     with tab(chromium) as browser:
         chromium.get(f"http://localhost:{port}/")
-        browser.shows("#took-none", "There were none")
+        browser.shows("#took-none", "No writes")
         browser.shows("#writes-chart .from", "1 min ago")
         for width in (360, 1040):
             assert browser.fits(width)
@@ -173,6 +174,27 @@ def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: web
         d["k"] = 1
         browser.shows("#p50-now", "ms")
         assert not browser.driver.find_element(By.ID, "took-none").is_displayed()
+
+
+def test_the_last_tile_is_never_alone_in_its_row(d, port, chromium):
+    """On any screen, the last tile shares its row, with or without the tile for the certificate."""
+    is_alone = """
+        const tiles = document.getElementById("figures");
+        const extra = tiles.lastElementChild.cloneNode(true);
+        extra.firstElementChild.textContent = "Certificate expires";
+        const alone = () => tiles.lastElementChild.offsetTop > tiles.lastElementChild.previousElementSibling.offsetTop;
+        const without = alone();
+        tiles.append(extra);
+        const withCertificate = alone();
+        extra.remove();
+        return [without, withCertificate];
+    """
+    with tab(chromium) as browser:
+        chromium.get(f"http://localhost:{port}/")
+        browser.shows("#figures", "Keys")
+        for width in (360, 660, 800, 1040, 1280):
+            assert browser.fits(width)
+            assert chromium.execute_script(is_alone) == [False, False], width
 
 
 def test_attached_processes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
@@ -224,7 +246,7 @@ def test_keys_are_browsed_and_values_read_on_request(d: Dict, port: int, chromiu
                 browser.click("#keys button")
                 browser.shows("#keys .value", shown)
             else:
-                browser.shows("#keys-note", "There is no such key.")
+                browser.shows("#keys-note", "No matching keys.")
         assert browser.fits(360) and browser.fits(320)
 
 
@@ -235,7 +257,7 @@ def test_the_token_is_asked_for(d: Dict, chromium: webdriver.Chrome) -> None:
     with serving(d, token=token) as (port, _), tab(chromium) as browser:
         d["secret"] = "kept"
         chromium.get(f"http://localhost:{port}/")
-        browser.shows("#token h2", "asks for a token")
+        browser.shows("#token h2", "requires a token")
         assert browser.text("#figures") == ""
         browser.type("#token-text", "a-wrong-token")
         browser.click("#token button")
@@ -266,7 +288,7 @@ def test_the_page_says_when_its_node_is_gone(d: Dict, chromium: webdriver.Chrome
             chromium.get(f"http://localhost:{port}/")
             browser.shows("#state", "live")
             assert browser.texts("#notice") == [""]
-        browser.shows("#notice", "does not reach its node")
+        browser.shows("#notice", "Can't reach the node")
         with serving(d, port=port):
             browser.shows("#state", "live")
             assert browser.texts("#notice") == [""]

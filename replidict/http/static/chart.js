@@ -14,7 +14,7 @@ export function draw(target, {lines, seconds, label, title, area = false}) {
   const svg = target.querySelector("svg");
   const length = lines[0].values.length;
   svg.setAttribute("viewBox", `0 0 ${length - 1} ${HEIGHT}`);
-  svg.setAttribute("aria-label", `${title}: ${lines.map(({name, values}) => said(name, values, label)).join("; ")}`);
+  svg.setAttribute("aria-label", `${title}: ${lines.map(({name, values}) => describe(name, values, label)).join("; ")}`);
   const y = (value) => HEIGHT - (value / top) * HEIGHT;
   const paths = lines.map(({values, className}) => path(points(values, y), `line ${className}`));
   const from = lines[0].values.findIndex((value) => value !== null);
@@ -62,7 +62,7 @@ function nice(value) {
   return [1, 2, 5, 10].find((step) => step * power >= value) * power;
 }
 
-function said(name, values, label) {
+function describe(name, values, label) {
   const known = values.filter((value) => value !== null);
   if (!known.length) return `${name} none`;
   return `${name} ${label(known.at(-1))} now, ${label(Math.max(...known))} at most`;

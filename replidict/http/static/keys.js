@@ -34,7 +34,7 @@ export function browser(node, unauthorized) {
     const body = await response.json();
     if (number !== asked) return;
     if (!response.ok) {
-      setText(byId("keys-note"), said(body));
+      setText(byId("keys-note"), describe(body));
       return;
     }
     if (anew) byId("keys").replaceChildren();
@@ -43,7 +43,7 @@ export function browser(node, unauthorized) {
     after = body.next;
     show(byId("more"), after !== null);
     const shown = byId("keys").children.length;
-    setText(byId("keys-note"), shown ? `${count(shown)} shown${after === null ? "" : ", and there are more"}.` : "There is no such key.");
+    setText(byId("keys-note"), shown ? `${count(shown)} shown${after === null ? "" : ". More are available"}.` : "No matching keys.");
     if (!anew) byId("keys").children[first]?.querySelector("button").focus();
   }
 
@@ -57,7 +57,7 @@ export function browser(node, unauthorized) {
         button.setAttribute("aria-expanded", "false");
         return;
       }
-      const value = element("div", {className: "value"}, element("p", {}, "reading"));
+      const value = element("div", {className: "value"}, element("p", {}, "Loading"));
       made.append(value);
       button.setAttribute("aria-expanded", "true");
       value.replaceChildren(...(await valueOf(key)));
@@ -67,18 +67,18 @@ export function browser(node, unauthorized) {
 
   async function valueOf(key) {
     if (key === "." || key === "..") {
-      return [element("p", {}, "Browsers can't ask for this key: they take it for a way up. Read it with: replidict get")];
+      return [element("p", {}, "Browsers treat this key as a relative path, so it can't be shown here. Use replidict get instead.")];
     }
     const response = await node.get(`kv/${encodeURIComponent(key)}`);
-    if (response.status === 404) return [element("p", {}, "It is gone meanwhile.")];
-    if (!response.ok) return [element("p", {}, said(await response.json()))];
+    if (response.status === 404) return [element("p", {}, "This key no longer exists.")];
+    if (!response.ok) return [element("p", {}, describe(await response.json()))];
     const data = new Uint8Array(await response.arrayBuffer());
     const type = response.headers.get("Content-Type").split(";")[0];
     const [kind, text, whole] = textOf(type, data);
     const facts = [kind, bytes(data.length), `revision ${response.headers.get("ETag").replaceAll('"', "")}`];
     const left = response.headers.get("Expires-In");
     if (left !== null) facts.push(`expires in ${duration(Number(left))}`);
-    if (!whole) facts.push("only the beginning is shown");
+    if (!whole) facts.push("truncated");
     const shown = element("pre", {tabIndex: 0}, text);
     shown.setAttribute("aria-label", `value of ${key}`);
     return [element("p", {}, facts.join(" · ")), shown];
@@ -91,7 +91,7 @@ export function browser(node, unauthorized) {
   byId("more").addEventListener("click", () => attempt(() => list(false)));
 }
 
-function said(problem) {
+function describe(problem) {
   return `${problem.title}: ${problem.detail}`;
 }
 
@@ -103,5 +103,5 @@ function textOf(type, data) {
     return ["bytes", lines.join("\n"), data.length <= SHOWN_BYTES];
   }
   const text = new TextDecoder().decode(data);
-  return [type === "application/json" ? "Python value, as JSON" : "text", text.slice(0, SHOWN), text.length <= SHOWN];
+  return [type === "application/json" ? "Python value, as JSON" : "string", text.slice(0, SHOWN), text.length <= SHOWN];
 }

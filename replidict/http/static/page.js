@@ -44,24 +44,24 @@ function notice([text, kind]) {
 function noticeOf({status, members}) {
   const all = status.peers.length + 1;
   const reached = status.connected.length + 1;
-  if (status.role === "stopped") return ["This node has stopped. Its log says why.", "bad"];
+  if (status.role === "stopped") return ["This node has stopped. See its log for the reason.", "bad"];
   if (status.role === "removed") return ["This node is no longer a member of its cluster, and has stopped.", "bad"];
   if (all > 1 && reached === 1) {
-    const others = `it reaches none of the other ${plural(all - 1, "member")}`;
-    return [`This node is cut off: ${others}. Its copy may be out of date, and writes here fail after their timeout.`, "bad"];
+    const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
+    return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];
   }
   if (status.leader === null && reached * 2 <= all) {
-    const others = `this node reaches ${reached - 1} of the other ${plural(all - 1, "member")}`;
-    return [`No majority: ${others}. Writes wait until more of them are back; plain reads go on.`, "bad"];
+    const others = `this node can reach ${reached - 1} of the other ${plural(all - 1, "member")}`;
+    return [`No majority: ${others}. Writes are blocked until more members return. Local reads still work.`, "bad"];
   }
   if (status.leader === null) {
-    return ["There is no leader at the moment: the members are electing one. Writes wait for it; plain reads go on.", ""];
+    return ["An election is in progress. Writes are waiting for the new leader. Local reads still work.", ""];
   }
   const lost = status.peers.filter((address) => !status.connected.includes(address));
   const voters = members.filter((member) => member.voter).length;
   if (lost.length && voters) {
     const needed = `${Math.floor(voters / 2) + 1} of the ${plural(voters, "voter")}`;
-    return [`This node has no connection to ${listed.format(lost)}. Writes go on as long as ${needed} are up.`, ""];
+    return [`This node has no connection to ${listed.format(lost)}. Writes continue as long as ${needed} are up.`, ""];
   }
   return ["", ""];
 }
@@ -73,14 +73,14 @@ function figures({status, disk_bytes}) {
     ["Term", count(status.term)],
     ["Log entries", count(status.log_entries)],
     ["Log size", bytes(status.log_bytes)],
-    ["Disk", bytes(disk_bytes)],
-    ["Room on disk", bytes(Math.max(status.room_bytes ?? 0, 0))],
+    ["Disk used", bytes(disk_bytes)],
+    ["Space left", bytes(Math.max(status.room_bytes ?? 0, 0))],
     ["Leases", count(status.leases)],
     ["Locks held", count(status.locks)],
     ["Watchers", count(status.watchers)],
   ];
   if (status.certificate_ends) {
-    shown.push(["Certificate ends", new Date(1000 * status.certificate_ends).toISOString().slice(0, 10)]);
+    shown.push(["Certificate expires", new Date(1000 * status.certificate_ends).toISOString().slice(0, 10)]);
   }
   const make = () => element("div", {}, element("dt"), element("dd"));
   keep(byId("figures"), shown, make, (box, [name, text]) => {
@@ -117,7 +117,7 @@ function members({status, members: known}) {
 }
 
 function contact({last_contact}, led, leads, reached) {
-  if (!reached) return [last_contact === null || !led ? "not reached" : `${duration(last_contact)} ago`, "late"];
+  if (!reached) return [last_contact === null || !led ? "unreachable" : `${duration(last_contact)} ago`, "late"];
   if (leads) return "now";
   if (last_contact === null || !led) return "–";
   if (last_contact < 1) return "now";
@@ -141,16 +141,16 @@ function charts({runs_node: runsNode, recent: {interval, intervals, known, count
   setText(byId("p50-now"), latency(last(p50)));
   setText(byId("p99-now"), latency(last(p99)));
   draw(byId("writes-chart"), {
-    lines: [{name: "writes a second", values: whole(writes), className: "writes"}],
-    title: "Writes of the cluster", seconds, label: rate, area: true,
+    lines: [{name: "writes per second", values: whole(writes), className: "writes"}],
+    title: "Writes in the whole cluster", seconds, label: rate, area: true,
   });
   const written = last(p50) !== null;
   show(byId("took"), written);
   show(byId("took-none"), !written);
-  setText(byId("took-by"), runsNode ? "through this node" : "by this process");
+  setText(byId("took-by"), runsNode ? "on this node" : "in this process");
   draw(byId("took-chart"), {
     lines: [{name: "p50", values: whole(p50), className: "p50"}, {name: "p99", values: whole(p99), className: "p99"}],
-    title: "Time of a write through this node", seconds, label: latency,
+    title: "Write latency on this node", seconds, label: latency,
   });
 }
 
@@ -181,8 +181,8 @@ function elections(seen) {
 
 function lost() {
   state("lost", "not connected");
-  const since = lastHeard === null ? "" : ` What is shown is from ${lastHeard.toLocaleTimeString()}.`;
-  notice([`This page does not reach its node, and tries again every second.${since}`, "bad"]);
+  const since = lastHeard === null ? "" : ` Last updated at ${lastHeard.toLocaleTimeString()}.`;
+  notice([`Can't reach the node. Retrying every second.${since}`, "bad"]);
 }
 
 function askForToken() {
