@@ -144,8 +144,10 @@ def a_voter_is_true_after_a_restart(cluster: Cluster) -> None:
     """A voter that has just restarted refuses to vote, because the leader's lease may rely on what it acknowledged
     before."""
     first, deaf, voter = _cut_off_from_its_leader(cluster)
+    # While the candidate is connected to the leader, it would refuse the voter's new process on the leader's word.
+    cluster.network.refuse_between([frozenset((first.address, deaf.address))])
     until(cluster, lambda: deaf.node is not None and deaf.node.engine.state.leader is None, "it asks for votes")
-    cluster.network.block([(first.address, voter.address)], give_up=False)  # or the voter would hear from the leader
+    cluster.network.block([(first.address, voter.address)])  # or the restarted voter would hear from the leader
     for _ in range(5):
         voter.crash()
         voter.start()
