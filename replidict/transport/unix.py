@@ -161,13 +161,13 @@ class UnixConnection:
         self,
         sock: socket.socket,
         poller: Poller,
-        hear: Callable[[bytearray], None],
+        on_message: Callable[[bytearray], None],
         on_activity: Callable[[], None] = lambda: None,
     ) -> None:
-        """`hear` is called with the body of each received frame. If it raises `WireError`, the connection fails.
+        """`on_message` is called with the body of each received frame. If it raises `WireError`, the connection fails.
         `on_activity` is called each time queued data has been sent, and when the connection has failed, so that the
         owner can react."""
-        self.sock, self._poller, self._on_message, self._on_activity = sock, poller, hear, on_activity
+        self.sock, self._poller, self._on_message, self._on_activity = sock, poller, on_message, on_activity
         self._fd = sock.fileno()
         self._buffer, self._reader = nonblocking.Buffer(READ_BYTES), FrameReader(FRAME_MAX)
         self._frames: deque[bytes | memoryview] = deque()
