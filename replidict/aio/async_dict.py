@@ -19,172 +19,33 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, Unpack, overload
 
-from replidict.aio.calls import AsyncInternals, Calls, in_thread
-from replidict.aio.coordination import AsyncCoordination
-from replidict.aio.locks import make_waits
-from replidict.aio.queues import AsyncQueues
+from replidict.aio.calls import AsyncInternals, Calls, Taking, in_thread
+from replidict.aio.leadership import Leadership
+from replidict.aio.leases import Lease
+from replidict.aio.locks import Lock, make_waits
+from replidict.aio.queues import Queue, Stream
 from replidict.aio.watch import Watch
-from replidict.api.coordination import WriteOptions, checked, fence_of, with_options
-from replidict.api.internals import ABSENT, D, K, Unpicklable, V, public
-from replidict.api.locks import Held
+from replidict.api.internals import ABSENT, D, K, Unpicklable, V
+from replidict.api.leases import lease_steps
+from replidict.api.locks import (
+    Held,
+    wanted_lock,
+    wanted_permit,
+)
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Commit, Transaction, committing, conflict
 from replidict.api.views import ReadOptions, Values, Versioned
 from replidict.api.watch import ANY
-from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict
-from replidict.node.arguments import check_runs, seconds_of, warn_of_options, warn_of_pattern
+from replidict.api.write_options import WriteOptions, checked, fence_of, with_options
+from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
+from replidict.node.arguments import check_runs, check_takes, seconds_of, ttl_of, warn_of_options, warn_of_pattern
 from replidict.node.backups import Backup
 from replidict.node.calls import Returned
-from replidict.status import Member, Status
+from replidict.status import LockInfo, Member, Status
 
 if TYPE_CHECKING:
-    from replidict.api.writing import Pairs
-
-
-# -- writing ----------------------------------------------------------------------------------------------------------
-#
-# `AsyncWriting`: the methods of `AsyncDict` that write.
-
-
-class AsyncWriting(AsyncInternals[K, V]):
-    """The methods of `AsyncDict` that write. Arguments, results and errors are the same as in `ReplicatedDict`."""
-
-    @with_options(WriteOptions)
-    async def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
-        """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
-        modifiers, seconds = checked(self, options)
-        operation, size = self._operations.put(key, value, modifiers)
-        return await self._calls.write(operation, size, seconds)  # type: ignore[return-value]
-
-    @with_options(WriteOptions)
-    async def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
-        """Store a value only if the key is absent. Returns whether it was stored.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.add(key, value, *checked(self, options)))
-
-    @with_options(WriteOptions)
-    async def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
-        """Store a value only if the current value equals `expected`. Returns whether it was stored.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
-
-    @with_options(WriteOptions)
-    async def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
-        """Store a value only if the current value was written at `revision`. Returns whether it was stored.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.replace(key, value, revision, *checked(self, options)))
-
-    async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
-        """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.expire(key, ttl, self._seconds(timeout)))
-
-    async def increment(
-        self,
-        key: K,
-        by: int | float | Decimal = 1,
-        *,
-        default: int | float | Decimal = 0,
-        ttl: float | None = None,
-        timeout: float | None = None,
-    ) -> int | float | Decimal:
-        """Atomically add `by` to the number that is stored for a key. Returns the sum.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.increment(key, by, default, self._seconds(timeout), ttl))
-
-    async def delete(self, key: K, *, timeout: float | None = None) -> bool:
-        """Remove a key. Returns whether it was present. Cancelling the call does not cancel the write."""
-        return await self._calls.make(self._operations.delete(key, self._seconds(timeout)))
-
-    @overload
-    async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
-    @overload
-    async def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
-    async def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
-        """Remove a key and return its value.
-
-        If the key is absent, returns `default`, or raises `KeyError` if no default is given.
-
-        Cancelling the call does not cancel the write. If the key is removed anyway, its value is lost.
-        """
-        try:
-            return await self._calls.make(self._operations.pop(key, self._seconds(timeout)))
-        except KeyError:
-            if default is ABSENT:
-                raise
-            return default
-
-    async def popitem(self, *, timeout: float | None = None) -> tuple[K, V]:
-        """Remove and return the most recently inserted pair. Raises `KeyError` if the dict is empty.
-
-        Cancelling the call does not cancel the write. If the pair is removed anyway, it is lost.
-        """
-        return await self._calls.make(self._operations.popitem(self._seconds(timeout)))
-
-    @overload
-    async def setdefault(
-        self: AsyncWriting[K, D | None], key: K, default: None = None, *, timeout: float | None = ...
-    ) -> D | None: ...
-    @overload
-    async def setdefault(self, key: K, default: V, *, timeout: float | None = ...) -> V: ...
-    async def setdefault(self, key: K, default: Any = None, *, timeout: float | None = None) -> Any:
-        """Store `default` if the key is absent. Returns the value that the key has afterwards.
-
-        Cancelling the call does not cancel the write.
-        """
-        return await self._calls.make(self._operations.setdefault(key, default, self._seconds(timeout)))
-
-    async def clear(self, *, timeout: float | None = None) -> None:
-        """Remove all keys. Cancelling the call does not cancel the write."""
-        await self._calls.make(self._operations.clear(self._seconds(timeout)))
-
-    @overload
-    async def update(self, other: Pairs[K, V], /) -> None: ...
-    @overload
-    async def update(self: AsyncWriting[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
-    @overload
-    async def update(self: AsyncWriting[str, V], **values: V) -> None: ...
-    async def update(  # type: ignore[misc]  # mypy assumes that `values` may contain `other`
-        self, other: Any = (), /, **values: Any
-    ) -> None:
-        """Store many values in one command: readers see all of them or none.
-
-        If the values don't fit into one command, they are split (see `ReplicatedDict.update`). Cancelling the call does
-        not cancel a command that was already sent, but the remaining commands are not sent.
-        """
-        warn_of_options(values)
-        await self._calls.make(self._operations.update(other, values, self._timeout))
-
-    @with_options(WriteOptions)
-    async def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
-        """Store many values in one command, with the options of `set`. Returns the revision of this write.
-
-        A large command is split, and cancelling the call has the same effect as cancelling `update`.
-        """
-        return await self._calls.make(self._operations.set_many(pairs, *checked(self, options)))
-
-    async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
-        """Remove many keys in one command. Returns how many were present.
-
-        A large command is split, and cancelling the call has the same effect as cancelling `update`.
-        """
-        return await self._calls.make(self._operations.delete_many(keys, self._seconds(timeout)))
-
-
-# -- async dict -------------------------------------------------------------------------------------------------------
-#
-# `AsyncDict`: the coroutine interface of a `ReplicatedDict`.
+    from replidict.api.internals import Pairs
 
 
 class TransactOptions(TypedDict, total=False):
@@ -195,16 +56,7 @@ class TransactOptions(TypedDict, total=False):
     timeout: float | None
 
 
-@public
-class AsyncDict(
-    Unpicklable,
-    AsyncWriting[K, V],
-    AsyncQueues[K, V],
-    AsyncCoordination[K, V],
-    Collection[K],
-    Reversible[K],
-    Generic[K, V],
-):
+class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K], Generic[K, V]):
     """The coroutine interface of a dict. To get one, use `d.aio` or `replidict.aio.open`.
 
     Methods that may have to wait are coroutines. Their arguments, results and errors are the same as those of the
@@ -342,6 +194,139 @@ class AsyncDict(
         """Return a consistent snapshot of this node's copy as a plain dict. Another thread decodes the values."""
         return await in_thread(self.sync.snapshot)
 
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    @with_options(WriteOptions)
+    async def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
+        """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
+        modifiers, seconds = checked(self, options)
+        operation, size = self._operations.put(key, value, modifiers)
+        return await self._calls.write(operation, size, seconds)  # type: ignore[return-value]
+
+    @with_options(WriteOptions)
+    async def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the key is absent. Returns whether it was stored.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.add(key, value, *checked(self, options)))
+
+    @with_options(WriteOptions)
+    async def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the current value equals `expected`. Returns whether it was stored.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
+
+    @with_options(WriteOptions)
+    async def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the current value was written at `revision`. Returns whether it was stored.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.replace(key, value, revision, *checked(self, options)))
+
+    async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
+        """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.expire(key, ttl, self._seconds(timeout)))
+
+    async def increment(
+        self,
+        key: K,
+        by: int | float | Decimal = 1,
+        *,
+        default: int | float | Decimal = 0,
+        ttl: float | None = None,
+        timeout: float | None = None,
+    ) -> int | float | Decimal:
+        """Atomically add `by` to the number that is stored for a key. Returns the sum.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.increment(key, by, default, self._seconds(timeout), ttl))
+
+    async def delete(self, key: K, *, timeout: float | None = None) -> bool:
+        """Remove a key. Returns whether it was present. Cancelling the call does not cancel the write."""
+        return await self._calls.make(self._operations.delete(key, self._seconds(timeout)))
+
+    @overload
+    async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
+    @overload
+    async def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
+    async def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
+        """Remove a key and return its value.
+
+        If the key is absent, returns `default`, or raises `KeyError` if no default is given.
+
+        Cancelling the call does not cancel the write. If the key is removed anyway, its value is lost.
+        """
+        try:
+            return await self._calls.make(self._operations.pop(key, self._seconds(timeout)))
+        except KeyError:
+            if default is ABSENT:
+                raise
+            return default
+
+    async def popitem(self, *, timeout: float | None = None) -> tuple[K, V]:
+        """Remove and return the most recently inserted pair. Raises `KeyError` if the dict is empty.
+
+        Cancelling the call does not cancel the write. If the pair is removed anyway, it is lost.
+        """
+        return await self._calls.make(self._operations.popitem(self._seconds(timeout)))
+
+    @overload
+    async def setdefault(
+        self: AsyncDict[K, D | None], key: K, default: None = None, *, timeout: float | None = ...
+    ) -> D | None: ...
+    @overload
+    async def setdefault(self, key: K, default: V, *, timeout: float | None = ...) -> V: ...
+    async def setdefault(self, key: K, default: Any = None, *, timeout: float | None = None) -> Any:
+        """Store `default` if the key is absent. Returns the value that the key has afterwards.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._calls.make(self._operations.setdefault(key, default, self._seconds(timeout)))
+
+    async def clear(self, *, timeout: float | None = None) -> None:
+        """Remove all keys. Cancelling the call does not cancel the write."""
+        await self._calls.make(self._operations.clear(self._seconds(timeout)))
+
+    @overload
+    async def update(self, other: Pairs[K, V], /) -> None: ...
+    @overload
+    async def update(self: AsyncDict[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
+    @overload
+    async def update(self: AsyncDict[str, V], **values: V) -> None: ...
+    async def update(  # type: ignore[misc]  # mypy assumes that `values` may contain `other`
+        self, other: Any = (), /, **values: Any
+    ) -> None:
+        """Store many values in one command: readers see all of them or none.
+
+        If the values don't fit into one command, they are split (see `ReplicatedDict.update`). Cancelling the call does
+        not cancel a command that was already sent, but the remaining commands are not sent.
+        """
+        warn_of_options(values)
+        await self._calls.make(self._operations.update(other, values, self._timeout))
+
+    @with_options(WriteOptions)
+    async def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
+        """Store many values in one command, with the options of `set`. Returns the revision of this write.
+
+        A large command is split, and cancelling the call has the same effect as cancelling `update`.
+        """
+        return await self._calls.make(self._operations.set_many(pairs, *checked(self, options)))
+
+    async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
+        """Remove many keys in one command. Returns how many were present.
+
+        A large command is split, and cancelling the call has the same effect as cancelling `update`.
+        """
+        return await self._calls.make(self._operations.delete_many(keys, self._seconds(timeout)))
+
     # -- watching -----------------------------------------------------------------------------------------------------
 
     def watch(
@@ -463,6 +448,104 @@ class AsyncDict(
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
                 await make_waits(tries.again(keys), bell)
+
+    # -- streams and queues --------------------------------------------------------------------------------------------
+
+    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
+        """Return a numbered history of values under a prefix. See `ReplicatedDict.stream`."""
+        return Stream(self, prefix, keep)
+
+    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
+        """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
+        return Queue(self, prefix, ttl)
+
+    # -- leases, locks and leaders -------------------------------------------------------------------------------------
+
+    def lease(self, ttl: float = 10.0) -> Taking[Lease]:
+        """Request a lease. The node's own thread renews it. See `ReplicatedDict.lease` for arguments and errors.
+
+        Returns:
+            An object for `await` or `async with`. Both request the lease and return it as a `Lease`. `async with` also
+            revokes it at the end of the block. If the request is cancelled, a lease that was already granted is
+            revoked.
+
+        Example:
+            >>> async with a.lease(ttl=5) as lease:
+            ...     await a.set("workers/7", "10.0.0.7:8000", lease=lease)
+            1
+            >>> "workers/7" in a
+            False
+        """
+        seconds, calls = ttl_of(ttl), self._calls
+
+        async def take() -> Lease:
+            node, bell = await calls.copied(), calls.bell()
+            return Lease(calls, await make_waits(lease_steps(node, seconds, calls.timeout, bell.ring), bell))
+
+        return Taking(take)
+
+    def lock(self, name: str, *, ttl: float = 10.0, shared: bool = False, info: str = "") -> Lock:
+        """Create a lock that only one process of the cluster can hold at a time. See `ReplicatedDict.lock`.
+
+        Example:
+            >>> async with a.lock("report") as held:
+            ...     await a.set("report/total", 17, fence=held)
+            1
+        """
+        return Lock(self, wanted_lock(name, ttl, shared, info))
+
+    def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Lock:
+        """Create a semaphore with this number of permits for the whole cluster. See `ReplicatedDict.semaphore`."""
+        return Lock(self, wanted_permit(name, permits, ttl, info))
+
+    def locks(self) -> tuple[LockInfo, ...]:
+        """Return the holders of all locks and permits, according to this node's copy.
+
+        To be sure that the result is current, call `await barrier()` first.
+        """
+        return self.sync.locks()
+
+    async def break_lock(self, name: str, *, token: int) -> bool:
+        """Take a lock away from its holder. See `ReplicatedDict.break_lock`.
+
+        If the call is cancelled, the holder may still lose the lock.
+        """
+        return await self._calls.make(self._operations.break_lock(name, token, self._timeout))
+
+    def run_as_leader(
+        self, name: str, work: Callable[[Held], Awaitable[object]], *, ttl: float = 10.0, info: str = ""
+    ) -> Leadership:
+        """Run a coroutine function in only one process of the cluster at a time: the leader.
+
+        This method starts a task, so don't await the result. The task waits for a lock, and then runs the function. If
+        the lock is lost, the function is cancelled. See `ReplicatedDict.run_as_leader` for the errors.
+
+        Args:
+            name: The name of the lock that the leader holds.
+            work: A coroutine function. It is called with the `Held` of the lock, and should write with `fence=held`.
+            ttl: Seconds after which another candidate takes over if this process has died or can't reach a majority.
+            info: A description of this candidate, which `locks` and `leader` return.
+
+        Returns:
+            A `Leadership`: an asynchronous context manager with `is_leader`, `error`, `stop` and `wait`.
+
+        Example:
+            >>> async def sweep(held):
+            ...     await a.set("swept", True, fence=held)
+            >>> async with a.run_as_leader("sweeper", sweep) as candidate:
+            ...     await candidate.wait()
+            >>> a["swept"]
+            True
+        """
+        check_runs(work, "run_as_leader")
+        check_takes(work, "run_as_leader", "held")
+        if self._calls.failure is not None:
+            raise_copy(self._calls.failure)
+        return Leadership(self._calls, wanted_lock(name, ttl, False, info), work)
+
+    def leader(self, name: str) -> LockInfo | None:
+        """Return the leader of `name` according to this node's copy, or None if there is none."""
+        return self.sync.leader(name)
 
     # -- the node and its cluster -------------------------------------------------------------------------------------
 

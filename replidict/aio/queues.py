@@ -8,7 +8,7 @@ from typing import Any, Generic, Self, overload
 from replidict.aio.calls import AsyncInternals, Taking
 from replidict.aio.locks import obtain
 from replidict.aio.watch import WaitingIterator
-from replidict.api.internals import K, V
+from replidict.api.internals import V
 from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, wait_arguments
 from replidict.api.streams import Entry, EntryReader, OpenStream, adopting, after_of
 from replidict.api.transaction import Transaction
@@ -144,18 +144,3 @@ class Queue(OpenQueue[V]):
         if held is None:
             raise nothing_taken(node, self._prefix, seconds)
         return Job(self._dict, held)
-
-
-# -- methods ----------------------------------------------------------------------------------------------------------
-
-
-class AsyncQueues(AsyncInternals[K, V]):
-    """Mixin that adds `stream()` and `queue()` to `AsyncDict`."""
-
-    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
-        """Return a numbered history of values under a prefix. See `ReplicatedDict.stream`."""
-        return Stream(self, prefix, keep)
-
-    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
-        """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
-        return Queue(self, prefix, ttl)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
-from types import FunctionType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, TypeAlias, TypeVar
 
 from typing_extensions import override
 
@@ -34,6 +33,11 @@ K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 D = TypeVar("D")
 Public = TypeVar("Public")
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
+    Pairs: TypeAlias = SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]]
 
 ABSENT: Any = object()
 """The default of `pop` if the caller gives none."""
@@ -73,17 +77,6 @@ class Internals(Generic[K, V]):
 
     def _run(self, steps: Steps[Returned]) -> Returned:
         return run(self._host.bare_node, steps)
-
-
-def public(kind: type[Public]) -> type[Public]:
-    """A class decorator that sets the `__qualname__` of inherited methods, so that tracebacks and `TypeError` messages
-    name the public class."""
-    for part in kind.__mro__[1:]:
-        if part.__module__.startswith(("replidict.api.", "replidict.aio.")) and part is not Internals:
-            for name, member in vars(part).items():
-                if isinstance(member, FunctionType):
-                    member.__qualname__ = f"{kind.__name__}.{name}"
-    return kind
 
 
 def dict_of(d: object) -> Any:

@@ -6,7 +6,7 @@ import threading
 from queue import Empty
 from typing import Any, Generic, Self
 
-from replidict.api.internals import Internals, K, Unpicklable, V
+from replidict.api.internals import Internals, Unpicklable, V
 from replidict.api.locks import Held, check_flag, obtain, withdraw
 from replidict.api.streams import adopting, entries_of, prefix_of
 from replidict.api.transaction import Transaction, finishing
@@ -381,32 +381,3 @@ def nothing_taken(node: LocalNode, prefix: str, seconds: float | None) -> Except
         f"no job of {prefix!r} was taken within {rounded(seconds)} s, since no majority of the cluster could be "
         f"reached: check {node.needed}"
     )
-
-
-class Queues(Internals[K, V]):
-    """Mixin that adds `queue()` to `ReplicatedDict`."""
-
-    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
-        """Return a queue of jobs under a prefix, for workers on any node.
-
-        Args:
-            prefix: The prefix of the jobs' keys, such as "thumbnails/".
-            ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
-
-        Returns:
-            A `Queue`, with `put`, `get` and `len`.
-
-        Raises:
-            ValueError: An argument is invalid.
-
-        Example:
-            >>> jobs = d.queue("thumbnails/")
-            >>> jobs.put("cat.jpg")
-            1
-            >>> with jobs.get(timeout=5) as job:
-            ...     print(job.number, job.value, job.attempts)
-            1 cat.jpg 1
-            >>> len(jobs)
-            0
-        """
-        return Queue(self, prefix, ttl)

@@ -1,63 +1,106 @@
-"""`ReplicatedDict`: its constructor, read methods, operators and `close`. The other methods are in mixins."""
+"""`ReplicatedDict`, the dict for threads, and `SubDict`, its view of the keys with a prefix."""
 
 from __future__ import annotations
 
 import os
 import sys
 import weakref
-from collections.abc import Hashable, Iterator, Mapping, Reversible
+from collections.abc import (
+    Callable,
+    Hashable,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Reversible,
+)
+from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, Unpack, overload
+from decimal import Decimal
+from pathlib import Path
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    NoReturn,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from typing_extensions import override
 
-from replidict.api.administration import Administration
-from replidict.api.coordination import Coordination
-from replidict.api.internals import D, K, V, public
-from replidict.api.queues import Queues
-from replidict.api.streams import Streams
-from replidict.api.transact import Transactions
+from replidict.api.internals import ABSENT, D, Internals, K, V
+from replidict.api.leadership import Leadership
+from replidict.api.leases import Lease, lease_steps
+from replidict.api.locks import (
+    Held,
+    Lock,
+    Semaphore,
+    Wakeup,
+    make_waits,
+    wanted_lock,
+    wanted_permit,
+)
+from replidict.api.queues import Queue
+from replidict.api.streams import Stream
+from replidict.api.transact import Attempts, Body
+from replidict.api.transaction import Transaction, check_page, committing, conflict
 from replidict.api.views import Items, Keys, ReadOptions, Values, Versioned, contents
-from replidict.api.watch import Watching
-from replidict.api.writing import Writing
-from replidict.errors import ReplidictError, brief
+from replidict.api.watch import ANY, Watch
+from replidict.api.write_options import SubmitOptions, WriteOptions, checked, fence_of, modifiers_of, with_options
+from replidict.errors import (
+    NotCommitted,
+    ReadTimeout,
+    ReplidictError,
+    TransactionConflict,
+    brief,
+    raise_copy,
+    waits_for_itself,
+)
 from replidict.machine.codec import DEFAULT_CODEC, Codec, quick_decoder, value_of
+from replidict.machine.outcomes import Item
 from replidict.node.arguments import (
+    HAND_OVER,
+    check_has_run,
     check_kinds,
+    check_plain,
+    check_takes,
     founders_of,
     listening_at,
     member_to_join,
     seconds_of,
+    text_of,
+    ttl_of,
     warn_of_address,
+    warn_of_options,
+    warn_of_pattern,
 )
-from replidict.node.calls import make_current, make_recent
-from replidict.node.key_ranges import SubMap
+from replidict.node.backups import Backup
+from replidict.node.calls import Returned, make_current, make_recent, write
+from replidict.node.key_ranges import SubMap, pairs_in_order, with_deadline
 from replidict.node.operations import Operations, SubOperations
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol.attach_messages import NodeSettings
+from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import TLS, Strings, member_of
 from replidict.server.node_process import locked, opener, taken_over
 from replidict.server.open_node import OpenNode
 from replidict.server.shared_node import SharedNode
+from replidict.status import LockInfo, Member, Status
+from replidict.storage.directory import absolute
+from replidict.storage.snapshot import restore
+from replidict.threads import in_node_thread
 
 if TYPE_CHECKING:
     from replidict.aio.async_dict import AsyncDict
-    from replidict.api.writing import Pairs
+    from replidict.api.internals import Pairs
 
 K2 = TypeVar("K2", bound=Hashable)
 
 
-@public
-class ReplicatedDict(
-    Administration[K, V],
-    Writing[K, V],
-    Transactions[K, V],
-    Watching[K, V],
-    Streams[K, V],
-    Queues[K, V],
-    Coordination[K, V],
-    Reversible[K],
-):
+class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
     """A dict that Raft replicates to every node of a cluster. Each node stores it on disk.
 
     Opening a `ReplicatedDict` starts a node in this process or, with `share=True`, in a separate process. Writes return
@@ -379,6 +422,43 @@ class ReplicatedDict(
         """
         return {key: value_of(self._decode, key, item.value) for key, item in self._machine.copy().items()}  # type: ignore[misc]
 
+    def scan(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
+    ) -> list[tuple[str, V]]:
+        """Return the pairs whose keys are str and start with `prefix`, sorted by key, from a consistent snapshot.
+
+        Reads this node's copy. The first call sorts all keys, and later calls reuse the sorted keys.
+
+        Args:
+            prefix: The prefix of the keys; an empty str matches all str keys.
+            after: Return only keys greater than this one, or None for all keys. To get the next page, pass the last key
+                of the previous page.
+            limit: The maximum number of pairs, or None for no limit.
+            reverse: Whether to sort in descending order. `after` then selects only smaller keys.
+
+        Returns:
+            A list of keys and values.
+
+        Raises:
+            TypeError: `prefix` or `after` is not a str.
+            ValueError: `limit` is not a valid number of pairs.
+            DecodingError, ClosedError, StorageError: As for `get`.
+
+        Example:
+            >>> d.update({"user/1": "alice", "user/2": "bob", "user/3": "carol"})
+            >>> page = d.scan("user/", limit=2)
+            >>> page
+            [('user/1', 'alice'), ('user/2', 'bob')]
+            >>> d.scan("user/", after=page[-1][0], limit=2)
+            [('user/3', 'carol')]
+            >>> d.scan("user/", limit=1, reverse=True)
+            [('user/3', 'carol')]
+        """
+        check_page(prefix, after, limit)
+        warn_of_pattern(self._host.node.machine, ..., prefix)
+        _, pairs = pairs_in_order(self._host.node.machine, prefix, after, limit, reverse, self._prefix)
+        return [(key, value_of(self._decode, key, item.value)) for key, item in pairs]
+
     @override
     def __contains__(self, key: object) -> bool:
         """Return whether this node's copy has the key."""
@@ -423,6 +503,405 @@ class ReplicatedDict(
         return Values(self, self._machine.copy, self._decode)
 
     # -- writing ----------------------------------------------------------------------------------------------------
+
+    @with_options(WriteOptions)
+    def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
+        """Store a value.
+
+        Args:
+            key: The key. It must be hashable and of a type that `replidict.machine.codec` lists.
+            value: The value. Its type must be listed there, too. With a custom `codec`, the value can be anything
+                that the codec can encode.
+            ttl: Seconds from the start of the call until the key expires, or None for no expiry. The key may expire
+                slightly late, but never early.
+            lease: The lease to attach the key to, or None. The key is deleted when the lease ends.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The revision of this write.
+
+        Raises:
+            ValueError: `ttl`, `lease`, `fence` or `timeout` is invalid.
+            EncodingError: The key or value can't be stored without loss, or is too large; nothing was changed.
+            LockLost: The lock given as `fence` is no longer held; nothing was changed.
+            LeaseLost: The lease has ended; nothing was changed.
+            NotCommitted: The write was not applied and never will be; it is safe to try again.
+            OutcomeUnknown: The write may have been applied, may be applied later, or may never be applied; to find out,
+                read the value with `linearizable=True` from this dict, before you close it.
+            ClosedError: The dict is closed.
+            StorageError: The node has stopped because its disk failed.
+
+        Example:
+            >>> d.set("greeting", "hello")
+            1
+            >>> d.set("session/7", {"user": "alice"}, ttl=60)
+            2
+        """
+        modifiers, seconds = checked(self, options)
+        operation, size = self._operations.put(key, value, modifiers)
+        return write(self._host.bare_node, operation, size, seconds)  # type: ignore[return-value]
+
+    @with_options(SubmitOptions)
+    def submit(self, key: K, value: V, **options: Unpack[SubmitOptions]) -> Future[int]:
+        """Store a value without waiting, so that one thread can have many writes in flight.
+
+        The writes of one thread are applied in the order of its calls. `Future.cancel` has no effect. The futures'
+        callbacks run one at a time in a thread of their own, so a slow callback delays the others and `close`.
+
+        Args:
+            key: The key, as for `set`.
+            value: The value, as for `set`.
+            ttl: Seconds until the key expires, or None for no expiry.
+            lease: The lease to attach the key to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+
+        Returns:
+            A future whose result is the revision of this write. If the write fails, the future raises the same errors
+            as `set`. The future always completes within the dict's timeout.
+
+        Raises:
+            ValueError: `ttl`, `lease` or `fence` is invalid.
+            EncodingError: The key or value can't be stored; nothing was changed.
+            ClosedError, StorageError: The node has stopped; nothing was changed.
+
+        Example:
+            >>> futures = [d.submit(n, n * n) for n in range(3)]
+            >>> [future.result() for future in futures]
+            [1, 2, 3]
+        """
+        operation, size = self._operations.put(key, value, modifiers_of(self, options, SubmitOptions))
+        return self._host.futures.submit(operation, size, self._timeout, self)
+
+    @with_options(WriteOptions)
+    def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the key is absent.
+
+        Args:
+            key: The key, as for `set`.
+            value: The value, as for `set`.
+            ttl: Seconds until the key expires, or None for no expiry.
+            lease: The lease to attach the key to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the value was stored.
+
+        Raises:
+            ValueError, EncodingError, LockLost, LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As
+                for `set`.
+
+        Example:
+            >>> d.add("owner", "node 1"), d.add("owner", "node 2")
+            (True, False)
+        """
+        return self._run(self._operations.add(key, value, *checked(self, options)))
+
+    @with_options(WriteOptions)
+    def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the current value equals `expected`.
+
+        Use this method to update a value that other callers may change at the same time: read the value, compute the
+        new one, call this method, and retry if it returns False. Values are compared with `==`, but a value that
+        contains NaN or a `ZoneInfo` equals only a value with the same encoding. If the key is absent, nothing is
+        stored; use `add` to store a new key.
+
+        Args:
+            key: The key, as for `set`.
+            expected: The value that the key must have.
+            value: The value to store, as for `set`.
+            ttl: Seconds until the key expires, or None for no expiry.
+            lease: The lease to attach the key to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the value was stored.
+
+        Raises:
+            ValueError, EncodingError, LockLost, LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As
+                for `set`.
+
+        Example:
+            >>> d["state"] = "new"
+            >>> d.compare_and_set("state", "new", "done"), d.compare_and_set("state", "new", "failed")
+            (True, False)
+        """
+        return self._run(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
+
+    @with_options(WriteOptions)
+    def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
+        """Store a value only if the current value was written at `revision`.
+
+        Args:
+            key: The key, as for `set`.
+            value: The value, as for `set`.
+            revision: The revision that the current value must have, as returned by `versioned`.
+            ttl: Seconds until the key expires, or None for no expiry.
+            lease: The lease to attach the key to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the value was stored.
+
+        Raises:
+            ValueError, EncodingError, LockLost, LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As
+                for `set`.
+
+        Example:
+            >>> d["config"] = {"debug": False}
+            >>> value, revision = d.versioned("config")
+            >>> d.replace("config", value | {"debug": True}, revision=revision)
+            True
+            >>> d.replace("config", {}, revision=revision)  # it has been written since
+            False
+        """
+        return self._run(self._operations.replace(key, value, revision, *checked(self, options)))
+
+    def increment(
+        self,
+        key: K,
+        by: int | float | Decimal = 1,
+        *,
+        default: int | float | Decimal = 0,
+        ttl: float | None = None,
+        timeout: float | None = None,
+    ) -> int | float | Decimal:
+        """Atomically increment the value of a key.
+
+        The type of the sum is the same as in Python: an int plus a float is a float, an int plus a Decimal is a
+        Decimal. Decimal sums are exact, up to 600 digits, and ignore the decimal context. With a custom `codec`, this
+        process computes the sum, stores it only if the value has not changed meanwhile, and retries otherwise.
+
+        Args:
+            key: The key, as for `set`.
+            by: The number to add.
+            default: The initial value if the key is absent.
+            ttl: Seconds until the key expires, if this call creates it, or None for no expiry. An existing key keeps
+                its expiry or lease.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The new value.
+
+        Raises:
+            TypeError: The value, `by` or `default` is not an int, float or Decimal. Also raised if a float would be
+                added to a Decimal. Nothing was changed.
+            OverflowError: The sum has too many digits, or is too large for a float; nothing was changed.
+            ValueError: `ttl` is not a positive number.
+            NotCommitted, OutcomeUnknown, EncodingError, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.increment("tickets"), d.increment("tickets", by=2)
+            (1, 3)
+            >>> d.increment("requests of alice", ttl=60)  # the count starts again a minute after the first request
+            1
+        """
+        return self._run(self._operations.increment(key, by, default, self._seconds(timeout), ttl))
+
+    # -- the methods of `dict` -------------------------------------------------------------------------------------
+
+    def delete(self, key: K, *, timeout: float | None = None) -> bool:
+        """Remove a key without reading its value.
+
+        Args:
+            key: The key.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the key was present.
+
+        Raises:
+            EncodingError: `key` is not hashable, or is too long.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.delete("missing")
+            False
+        """
+        return self._run(self._operations.delete(key, self._seconds(timeout)))
+
+    @overload
+    def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
+    @overload
+    def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
+    @override
+    def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
+        """Remove a key and return its value.
+
+        Args:
+            key: The key.
+            default: What to return if the key is absent; without it, `KeyError` is raised.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The removed value, or `default`.
+
+        Raises:
+            KeyError: The key is absent and there is no `default`.
+            DecodingError: This machine can't decode the value; the key was not removed.
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d["task"] = "sweep"
+            >>> d.pop("task"), d.pop("task", None)
+            ('sweep', None)
+        """
+        try:
+            return self._run(self._operations.pop(key, self._seconds(timeout)))
+        except KeyError:
+            if default is ABSENT:
+                raise
+            return default
+
+    @override
+    def popitem(self, *, timeout: float | None = None) -> tuple[K, V]:
+        """Remove the most recently inserted pair.
+
+        Args:
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The removed key and value.
+
+        Raises:
+            KeyError: The dict is empty.
+            DecodingError: This machine can't decode the value; the pair was not removed.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.update(a=1, b=2)
+            >>> d.popitem()
+            ('b', 2)
+        """
+        return self._run(self._operations.popitem(self._seconds(timeout)))
+
+    @overload
+    def setdefault(
+        self: ReplicatedDict[K, D | None], key: K, default: None = None, *, timeout: float | None = ...
+    ) -> D | None: ...
+    @overload
+    def setdefault(self, key: K, default: V, *, timeout: float | None = ...) -> V: ...
+    @override
+    def setdefault(self, key: K, default: Any = None, *, timeout: float | None = None) -> Any:
+        """Store `default` if the key is absent.
+
+        Args:
+            key: The key, as for `set`.
+            default: The value to store.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            A copy of the stored value. Changing it does not change the dict: `d.setdefault("k", []).append(1)` stores
+            an empty list.
+
+        Raises:
+            DecodingError: This machine can't decode the value.
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.setdefault("limit", 10), d.setdefault("limit", 20)
+            (10, 10)
+        """
+        return self._run(self._operations.setdefault(key, default, self._seconds(timeout)))
+
+    @override
+    def clear(self, *, timeout: float | None = None) -> None:
+        """Remove all keys, as one command.
+
+        Args:
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Raises:
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.update(a=1, b=2)
+            >>> d.clear()
+            >>> len(d)
+            0
+        """
+        self._run(self._operations.clear(self._seconds(timeout)))
+
+    @overload
+    def update(self, other: Pairs[K, V], /) -> None: ...
+    @overload
+    def update(self: ReplicatedDict[str, V], other: Pairs[str, V], /, **values: V) -> None: ...
+    @overload
+    def update(self: ReplicatedDict[str, V], **values: V) -> None: ...
+    @override  # type: ignore[misc]  # mypy assumes that `values` may contain the name of a positional-only argument
+    def update(self, other: Any = (), /, **values: Any) -> None:
+        """Store many values as one command: readers see all of them or none.
+
+        If the encoded command would exceed `Options.max_command_bytes`, it is split into several commands, which are
+        applied in order and share one timeout. If one of them fails, the earlier ones stay applied.
+
+        Args:
+            other: A mapping, or pairs of keys and values.
+            values: More pairs, with str keys. The options of `set`, such as `ttl=`, have no special meaning here: they
+                are stored like other keys, and a `UserWarning` is issued. Use `set_many` to pass options.
+
+        Raises:
+            OutcomeUnknown, DiskFull: As for `set`. If the command was split, the message says how many entries have
+                been stored.
+            EncodingError, NotCommitted, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.update({"a": 1}, b=2)
+            >>> d.snapshot()
+            {'a': 1, 'b': 2}
+        """
+        warn_of_options(values)
+        self._run(self._operations.update(other, values, self._timeout))
+
+    @with_options(WriteOptions)
+    def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
+        """Store many values as one command, with the options of `set`. A large command is split, as in `update`.
+
+        Args:
+            pairs: A mapping, or pairs of keys and values.
+            ttl: Seconds until the keys expire, or None for no expiry.
+            lease: The lease to attach the keys to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The revision of this write, or of its last command if it was split.
+
+        Raises:
+            OutcomeUnknown: As for `update`.
+            ValueError, EncodingError, LockLost, LeaseLost, NotCommitted, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.set_many({"session/7": "alice", "session/8": "bob"}, ttl=60)
+            1
+        """
+        return self._run(self._operations.set_many(pairs, *checked(self, options)))
+
+    def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
+        """Remove many keys as one command, without reading their values. A large command is split, as in `update`.
+
+        Args:
+            keys: The keys. Absent keys are ignored.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            How many of the keys were present.
+
+        Raises:
+            TypeError: `keys` is a single str. Also raised if nothing was removed and `keys` contains a `(key, value)`
+                pair of this dict, as returned by `scan` and `items`.
+            EncodingError: A key is not hashable, or is too long; nothing was changed.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `update`.
+
+        Example:
+            >>> d.update(a=1, b=2, c=3)
+            >>> d.delete_many(["a", "b", "x"]), d.snapshot()
+            (2, {'c': 3})
+        """
+        return self._run(self._operations.delete_many(keys, self._seconds(timeout)))
 
     @override
     def __setitem__(self, key: K, value: V) -> None:
@@ -482,6 +961,704 @@ class ReplicatedDict(
 
             face = self.__dict__.setdefault("_aio", AsyncDict(self))
         return face
+
+    # -- transactions --------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def transaction(
+        self, *, linearizable: bool = False, fence: Held | None = None, timeout: float | None = None
+    ) -> Iterator[Transaction[K, V]]:
+        """Read and write several keys atomically. The writes are applied at the end of the block, as one command.
+
+        The body sees a consistent snapshot of this node's copy, together with its own writes. The command is applied
+        only if all keys that the body has read are still unchanged. If the body raises an error, nothing is written. If
+        the body writes nothing, no command is sent. There are no retries after a conflict: use `transact` for that.
+
+        Args:
+            linearizable: Whether the snapshot must include every write that completed on any node before this call.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for the writes at the end of the block, or None for the dict's timeout. With
+                `linearizable`, the call may also wait this long before the block begins.
+
+        Returns:
+            A context manager for a `Transaction`, which is a `MutableMapping`.
+
+        Raises:
+            TransactionConflict: Another write has changed a key that the body had read. Raised at the end of the block;
+                nothing was written.
+            LockLost: The lock given as `fence` is no longer held; nothing was written.
+            LeaseLost: The lease of a written key has ended; nothing was written.
+            ValueError: `fence` is not a `Held`.
+            EncodingError: The writes, together with the keys that were read, are too large for one command; nothing was
+                written.
+            ReadTimeout: No majority could be reached in time for `linearizable`.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d.update(alice=50, bob=0)
+            >>> with d.transaction() as t:
+            ...     t["alice"] -= 10
+            ...     t["bob"] += 10
+            >>> d["alice"], d["bob"], t.revision
+            (40, 10, 2)
+        """
+        seconds = self._seconds(timeout)
+        fence_of(fence, self._host.node)
+        if linearizable:
+            make_current(self._host.node, seconds)
+        t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
+        with Body(t) as body:
+            yield t
+        if body.error is not None:
+            raise conflict(body.changed) from body.error
+        self._run(committing(t, seconds, fence))
+
+    def transact(
+        self,
+        function: Callable[..., Returned],
+        *args: Any,
+        attempts: int | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> Returned:
+        """Run `function(t, *args)` as one transaction, and retry after conflicts with other writes.
+
+        Retries use increasing backoff. After several conflicts on a key, the transaction acquires a lock, and
+        all other calls to `transact` that use this key wait for that lock. `locks` lists it as
+        `replidict.transact KEY`.
+
+        The function may run several times, so it should have no side effects except on `t`. Its writes are applied
+        once. If the function raises an error, `transact` raises the same error, unless the function had read stale
+        data. In that case, the function runs again. A read-only function is guaranteed to have seen every write that
+        completed on any node before this call.
+
+        Args:
+            function: Called with a `Transaction` and `args`.
+            args: Further arguments of `function`.
+            attempts: The maximum number of attempts, or None for as many as the timeout allows.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds for all attempts together, or None for the dict's timeout.
+
+        Returns:
+            The result of the function.
+
+        Raises:
+            TransactionConflict: Each attempt had a conflict with another write; nothing was written.
+            ReadTimeout: The function raised an error or wrote nothing, and no majority could be reached in time to
+                check whether it had read current data.
+            LockLost, LeaseLost: The lock given as `fence`, or the lease of a written key, was lost; nothing was
+                written.
+            ValueError: `fence` is not a `Held`, or `attempts` is not a positive number.
+            TypeError: `function` is a generator function, or a coroutine function (use `d.aio` for these).
+            EncodingError, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `transaction`.
+
+        Example:
+            >>> def transfer(t, source, target, amount):
+            ...     if t[source] < amount:
+            ...         raise ValueError("not enough")
+            ...     t[source] -= amount
+            ...     t[target] += amount
+            >>> d.update(alice=50, bob=0)
+            >>> d.transact(transfer, "alice", "bob", 10)
+            >>> d["alice"], d["bob"]
+            (40, 10)
+        """
+        node, wakeup = self._host.node, Wakeup()
+        fence_of(fence, self._host.node)
+        check_plain(function, "transact", "use `await d.aio.transact(...)`")
+        with Attempts(node, self._seconds(timeout), attempts, wakeup.ring) as tries:
+            current = False  # whether the copy is known to include all writes completed before this call
+            while True:
+                t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
+                with Body(t) as body:
+                    try:
+                        result = function(t, *args)
+                        check_has_run(result, "transact", "use `await d.aio.transact(...)`")
+                    except Exception:
+                        if body.may_be_stale():
+                            make_current(node, tries.seconds())
+                        raise
+                    if not current and body.only_read:
+                        make_current(node, tries.seconds())
+                        current = True
+                        body.check()
+                if body.error is None:
+                    try:
+                        self._run(committing(t, tries.seconds(), fence, tries.before_commit))
+                        return result
+                    except TransactionConflict as error:
+                        keys = error.keys
+                else:
+                    keys = tuple(body.changed)
+                body.error = None  # breaks a reference cycle through the error's traceback
+                make_waits(node, tries.again(keys), wakeup)
+
+    # -- watches, streams and queues -----------------------------------------------------------------------------------
+
+    def watch(
+        self,
+        key: K = ANY,
+        *,
+        prefix: str | None = None,
+        after: int | None = None,
+        snapshot: bool = False,
+        resync: bool = False,
+    ) -> Watch[K, V]:
+        """Watch the changes to some or all keys.
+
+        Each change is reported once and in order, together with the other changes that the same command made. By
+        default, the watch begins with the first change that this node applies after the call. A slow reader does not
+        slow the node down, but gets `HistoryLost` if it falls too far behind: the node keeps only recent changes in
+        memory, up to `Options(history_entries=..., history_bytes=...)`.
+
+        Args:
+            key: The key to watch; by default all keys. Patterns are not supported: "job/*" is an ordinary key.
+            prefix: The prefix of the str keys to watch, or None for all keys.
+            after: Begin with the first change after this revision. The revision may come from another node. Changes
+                from before this node was started are usually not in memory, so pass `resync=True` as well. By default,
+                the watch begins with the next change.
+            snapshot: Begin with the current state, as a `Change` of kind "snapshot". The changes after it follow
+                without a gap.
+            resync: If this node no longer has the next change in memory, return a snapshot instead of raising
+                `HistoryLost`.
+
+        Returns:
+            A `Watch`: an iterator over `Change` objects, with the methods `next(timeout)` and `close()`. It is also a
+            context manager.
+
+        Raises:
+            HistoryLost: This node no longer has the changes after `after` in memory. Not raised with `resync=True`.
+            ValueError: An argument is invalid.
+            EncodingError: `key` is too long, or its type can't be used for keys.
+            ClosedError: The dict is closed.
+            StorageError: The node has stopped.
+
+        Example:
+            >>> d["settings/color"] = "red"
+            >>> with d.watch(prefix="settings/", snapshot=True) as changes:
+            ...     d["settings/size"] = 7
+            ...     for change in changes:
+            ...         for event in change.events:
+            ...             print(change.kind, event.kind, event.key, event.value)
+            ...         if change.revision == 2:
+            ...             break
+            snapshot set settings/color red
+            changes set settings/size 7
+        """
+        warn_of_pattern(self._host.node.machine, key, prefix)
+        return Watch(self, key, prefix, after, snapshot, resync)
+
+    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
+        """Return the stream with this prefix: a numbered history of values that any node can follow.
+
+        Args:
+            prefix: The prefix of the entries' keys, such as "audit/".
+            keep: How many entries to keep, or None for all. If there are more, each append removes the oldest ones.
+
+        Returns:
+            A `Stream`, with `append`, `read`, `follow`, `last` and `len`.
+
+        Raises:
+            ValueError: An argument is invalid.
+
+        Example:
+            >>> audit = d.stream("audit/", keep=10_000)
+            >>> audit.append({"user": "alice", "did": "log in"})
+            1
+        """
+        return Stream(self, prefix, keep)
+
+    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
+        """Return a queue of jobs under a prefix, for workers on any node.
+
+        Args:
+            prefix: The prefix of the jobs' keys, such as "thumbnails/".
+            ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
+
+        Returns:
+            A `Queue`, with `put`, `get` and `len`.
+
+        Raises:
+            ValueError: An argument is invalid.
+
+        Example:
+            >>> jobs = d.queue("thumbnails/")
+            >>> jobs.put("cat.jpg")
+            1
+            >>> with jobs.get(timeout=5) as job:
+            ...     print(job.number, job.value, job.attempts)
+            1 cat.jpg 1
+            >>> len(jobs)
+            0
+        """
+        return Queue(self, prefix, ttl)
+
+    # -- keys that expire ---------------------------------------------------------------------------------------------
+
+    def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
+        """Set the time to live of a key, or make the key permanent. The key's value and revision do not change.
+
+        Args:
+            key: The key.
+            ttl: Seconds from now until the key expires. None removes the expiry and detaches the key from its lease.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the key is present.
+
+        Raises:
+            ValueError: `ttl` is not a positive number.
+            NotCommitted, OutcomeUnknown, EncodingError, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> d["session"] = "alice"
+            >>> d.expire("session", 60), d.expire("missing", 60)
+            (True, False)
+        """
+        return self._run(self._operations.expire(key, ttl, self._seconds(timeout)))
+
+    def ttl(self, key: object) -> float | None:
+        """Return the seconds until a key expires, according to this node's copy, or None if the key is permanent.
+
+        A key that is attached to a lease expires with the lease. When a key's time is up, the key stays in this node's
+        copy until the leader confirms that it has expired, because another process may have extended its ttl. Until
+        then, this method returns 0.
+
+        Args:
+            key: The key.
+
+        Returns:
+            The number of seconds, which may be up to two milliseconds more than the ttl that was set. None if the key
+            is permanent.
+
+        Raises:
+            KeyError: The key is absent.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.set("session", "alice", ttl=60)
+            1
+            >>> 0 < d.ttl("session") <= 61
+            True
+        """
+        item, ttl = self._with_ttl(key)
+        if item is None:
+            raise KeyError(key)
+        return ttl
+
+    def _with_ttl(self, key: object) -> tuple[Item | None, float | None]:
+        """Return the item of a key and the seconds until the key expires. The item is None if the key is absent. The
+        number of seconds is None if the key doesn't expire."""
+        node = self._host.node
+        item, deadline = with_deadline(node.machine, self._machine.find, key)
+        return item, None if deadline is None else max((deadline - node.cluster_clock.now()) / 1000, 0.0)
+
+    def lease(self, ttl: float = 10.0) -> Lease:
+        """Request a lease. The node's own thread renews it until it is revoked or this process ends.
+
+        Args:
+            ttl: How long the lease lasts without a renewal, in seconds.
+
+        Returns:
+            A `Lease`. In a `with` statement, it is revoked at the end of the block.
+
+        Raises:
+            ValueError: `ttl` is not a positive number.
+            NotCommitted: No majority granted the lease within the dict's timeout.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> with d.lease(ttl=5) as lease:
+            ...     d.set("workers/7", "10.0.0.7:8000", lease=lease)
+            1
+            >>> "workers/7" in d
+            False
+        """
+        seconds, node, wakeup = ttl_of(ttl), self._host.node, Wakeup()
+        if in_node_thread():
+            raise waits_for_itself(NotCommitted, "no lease was requested")
+        return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, wakeup.ring), wakeup))
+
+    # -- locks --------------------------------------------------------------------------------------------------------
+
+    def lock(self, name: str, *, ttl: float = 10.0, shared: bool = False, info: str = "") -> Lock:
+        """Create a lock that only one process of the cluster can hold at a time. This does not acquire the lock.
+
+        Args:
+            name: The name of the lock. Locks of the same name exclude each other.
+            ttl: Seconds after which others may acquire the lock if its holder has died or can't reach a majority.
+            shared: Whether to acquire a shared lock. Several processes can hold the lock at the same time if all of
+                them pass `shared=True`.
+            info: A description of the holder, which `locks` returns.
+
+        Returns:
+            A `Lock`. Use it in a `with` block, or call `acquire` and `release`, as with `threading.Lock`. Keep a
+            reference to it while you hold the lock: the lock is released if the object is garbage-collected.
+
+        Raises:
+            ValueError: An argument is invalid.
+
+        Example:
+            >>> with d.lock("report") as held:
+            ...     d.set("report", "ready", fence=held)
+            1
+        """
+        return Lock(self, wanted_lock(name, ttl, shared, info))
+
+    def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Semaphore:
+        """Create a semaphore whose permits are shared by the whole cluster. This does not acquire a permit.
+
+        Args:
+            name: The name of the semaphore in the cluster.
+            permits: The number of permits. It must be the same in all calls with this name.
+            ttl: Seconds after which others may acquire a permit if its holder has died or can't reach a majority.
+            info: A description of the holder, which `locks` returns.
+
+        Returns:
+            A `Semaphore`, with the methods of `threading.BoundedSemaphore`.
+
+        Raises:
+            ValueError: An argument is invalid.
+
+        Example:
+            >>> with d.semaphore("downloads", permits=3) as held:
+            ...     held.name
+            'downloads'
+        """
+        return Semaphore(self, wanted_permit(name, permits, ttl, info))
+
+    def locks(self) -> tuple[LockInfo, ...]:
+        """Return the holders of all locks and permits, sorted by name and token, according to this node's copy.
+
+        To be sure that the result is current, call `barrier` first.
+
+        Raises:
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> with d.lock("report", info="nightly"):
+            ...     [(each.name, each.info) for each in d.locks()]
+            [('report', 'nightly')]
+        """
+        return self._host.node.lock_infos()
+
+    def break_lock(self, name: str, *, token: int) -> bool:
+        """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
+
+        Args:
+            name: The name of the lock.
+            token: The holder's fencing token, as returned by `locks`. If nobody holds the lock with this token any
+                more, nothing happens.
+
+        Returns:
+            Whether the lock was held with this token.
+
+        Raises:
+            ValueError: An argument is invalid.
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
+
+        Example:
+            >>> lock = d.lock("report")
+            >>> lock.acquire()
+            True
+            >>> d.break_lock("report", token=lock.held.token), d.locks()
+            (True, ())
+        """
+        return self._run(self._operations.break_lock(name, token, self._timeout))
+
+    # -- leaders ------------------------------------------------------------------------------------------------------
+
+    def run_as_leader(
+        self, name: str, work: Callable[[Held], object], *, ttl: float = 10.0, info: str = ""
+    ) -> Leadership:
+        """Run a function in a thread while this process is the leader. Only one process is the leader at a time.
+
+        Each process that calls this method is a candidate for the leadership of `name`. If the leader dies or can't
+        reach a majority, another candidate takes over after at most `ttl` seconds.
+
+        Args:
+            name: The name of the lock that the leader holds.
+            work: The function. Its only argument, `held`, is a `Held` object that represents the lock. The function may
+                run indefinitely, but must return soon after `held.lost` is set. It should write with `fence=held`.
+            ttl: Seconds after which another candidate takes over if this process has died or can't reach a majority.
+            info: A description of this candidate, which `locks` and `leader` return.
+
+        Returns:
+            A `Leadership`, with `is_leader`, `error` and `stop`.
+
+        Raises:
+            ValueError: An argument is invalid.
+            TypeError: `work` does not accept one argument, or is a coroutine function or a generator function.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> def work(held):
+            ...     d.set("leader's word", held.name, fence=held)
+            ...     held.lost.wait()
+            >>> with d.watch("leader's word") as watch:
+            ...     candidate = d.run_as_leader("scheduler", work)
+            ...     watch.next(timeout=10).events[0].value
+            'scheduler'
+            >>> candidate.stop()
+        """
+        check_plain(work, "run_as_leader", "use `d.aio.run_as_leader(...)`")
+        check_takes(work, "run_as_leader", "held")
+        if self._host.node.failure is not None:
+            raise_copy(self._host.node.failure)
+        return Leadership(self, wanted_lock(name, ttl, False, info), work)
+
+    def leader(self, name: str) -> LockInfo | None:
+        """Return the leader of `name` according to this node's copy, or None if there is none.
+
+        Args:
+            name: The name that was given to `run_as_leader`.
+
+        Raises:
+            ValueError: `name` is not a valid lock name.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.leader("scheduler") is None
+            True
+        """
+        return next(iter(self._host.node.lock_infos(text_of(name, "name", 1))), None)
+
+    # -- the node -----------------------------------------------------------------------------------------------------
+
+    def barrier(self, *, timeout: float | None = None) -> None:
+        """Wait until this node's copy includes every write that completed on any node before this call.
+
+        The node asks the leader for a read index, as for a linearizable read (Raft thesis, 6.4).
+
+        Args:
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Raises:
+            ReadTimeout: No majority could be reached in time.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.barrier()
+        """
+        seconds, node = self._seconds(timeout), self._host.bare_node
+        if not node.copied:
+            deadline = node.clock() + seconds
+            node.await_copy(seconds)
+            seconds = max(deadline - node.clock(), 0.0)
+        make_current(self._host.node, seconds, applied=True)
+
+    def wait_ready(self, timeout: float | None = None) -> bool:
+        """Wait until there is a leader and this node's copy is up to date.
+
+        Until then, plain reads return the data that the node had when it was last closed; on a new node, the dict is
+        empty. Call this once after opening the dict if the program needs current data.
+
+        Args:
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Returns:
+            True once the copy is up to date; False after a timeout.
+
+        Raises:
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.wait_ready(timeout=5)
+            True
+        """
+        try:
+            self.barrier(timeout=timeout)
+        except ReadTimeout:
+            return False
+        return True
+
+    @property
+    def revision(self) -> int:
+        """The revision of the most recent change that this node has applied.
+
+        Each atomic change increments the revision by one, however many keys it affects. After a `restore` or a
+        `replidict recover`, the revision jumps to a number far above all earlier ones.
+        """
+        node = self._host.node
+        if not node.copied:
+            node.await_copy()
+        return node.machine.shown_revision
+
+    def status(self) -> Status:
+        """Return the state of this node, and what it knows about its cluster.
+
+        Does not block, and works on a closed dict.
+
+        Example:
+            >>> d["a"] = 1
+            >>> d.status().role, d.status().keys
+            ('leader', 1)
+        """
+        return self._host.status()
+
+    def on_stop(self, callback: Callable[[ReplidictError], object]) -> None:
+        """Register a function to be called once if this node stops because of an error.
+
+        If the node has already stopped because of an error, the function is called at once. It runs in a thread of its
+        own, after the node has released its directory and address. If the function raises an error, the error is
+        logged. The function is not called when the dict is closed with `close`.
+
+        Args:
+            callback: The function. It is called with the error that all further calls raise: `RemovedError` if this
+                node was removed from the cluster, otherwise `StorageError`.
+
+        Raises:
+            ValueError: `callback` is not a function.
+            TypeError: `callback` does not accept one argument, or is a coroutine function or a generator function.
+
+        Example:
+            >>> d.on_stop(lambda error: print("the node has stopped:", error))
+        """
+        check_plain(callback, "on_stop", HAND_OVER)
+        check_takes(callback, "on_stop", "error")
+        self._host.stop_callbacks.add(callback)
+
+    # -- the cluster --------------------------------------------------------------------------------------------------
+
+    def members(self) -> tuple[Member, ...]:
+        """Return all members of the cluster, sorted by address, with their state as seen by the leader.
+
+        The call waits up to two election timeouts for the leader's answer. If none arrives, it returns this node's own
+        view of the members.
+
+        Raises:
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> [member.address for member in d.members()]
+            ['local']
+        """
+        return self._host.cluster.members()
+
+    def add_peer(self, address: str, *, voter: bool = True, timeout: float | None = None) -> None:
+        """Add a member, or promote a learner to a voter (Raft thesis, 4.2.1). Works on any node.
+
+        The call returns once the change is committed. The member is added as a learner and becomes a voter once its log
+        has caught up. A new node that is opened with `join=` adds itself to the members, so you need this method only
+        to promote a read replica, or to add a member before its node is opened.
+
+        Args:
+            address: "host:port" of the member.
+            voter: Whether the member becomes a voter.
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Raises:
+            NotCommitted: The change was not made: there is no leader, or another change is in progress.
+            OutcomeUnknown: The change may have been made, or may still be made; check with `members`.
+            ReplidictError: The member is already a voter, and `voter` is False.
+            SecurityError: The address is not a loopback address, and this node has neither `secret` nor `tls`.
+            ValueError: An argument is invalid.
+            ClosedError, StorageError: The node has stopped.
+        """
+        self._host.cluster.change(AddMember(member_of(address), voter), self._seconds(timeout))
+
+    def remove_peer(self, address: str, *, force: bool = False, timeout: float | None = None) -> None:
+        """Remove a member, which may be this node (Raft thesis, 4.1). Works on any node.
+
+        The call returns once the change is committed. If the leader is removed, it first transfers its leadership.
+        A voter is removed only if a majority of the remaining voters is reachable, so remove dead voters first.
+        If the cluster has lost its majority, use `replidict recover` instead.
+
+        Args:
+            address: "host:port" of the member.
+            force: Remove the member even if no majority of the remaining voters can be reached. The cluster then has no
+                leader until enough voters are back, and this call may raise `OutcomeUnknown`.
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Raises:
+            NotCommitted: The change was not made: there is no leader, or another change is in progress.
+            OutcomeUnknown: The change may have been made, or may still be made; check with `members`.
+            ReplidictError: There is no such member, or it is the only voter.
+            ValueError: An argument is invalid.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> with ReplicatedDict("n1", address="127.0.0.1:7001") as first:
+            ...     first.add_peer("127.0.0.1:7002", voter=False)
+            ...     print([member.address for member in first.members()])
+            ...     first.remove_peer("127.0.0.1:7002")
+            ...     print([member.address for member in first.members()])
+            ['127.0.0.1:7001', '127.0.0.1:7002']
+            ['127.0.0.1:7001']
+        """
+        self._host.cluster.change(RemoveMember(member_of(address), force), self._seconds(timeout))
+
+    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> None:
+        """Transfer leadership to another voter (Raft thesis, 3.10). Works on any node.
+
+        Args:
+            to: "host:port" of the voter, or None for the voter with the most up-to-date log.
+            timeout: Seconds to wait, or None for the dict's timeout.
+
+        Raises:
+            ReplidictError: There is no such voter.
+            NotCommitted, OutcomeUnknown, ValueError, ClosedError, StorageError: As for `remove_peer`.
+
+        Example:
+            >>> with (
+            ...     ReplicatedDict("n1", address="127.0.0.1:7001", peers=["127.0.0.1:7002"]) as first,
+            ...     ReplicatedDict("n2", address="127.0.0.1:7002", peers=["127.0.0.1:7001"]) as second,
+            ... ):
+            ...     first.transfer_leadership("127.0.0.1:7002")
+            ...     second.status().role
+            'leader'
+        """
+        self._host.cluster.hand_over(None if to is None else member_of(to), self._seconds(timeout))
+
+    # -- backups ----------------------------------------------------------------------------------------------------
+
+    def backup(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a consistent backup of this node's data to a new file. Writes are not blocked.
+
+        The backup includes every write that completed on this node before the call. To include the writes that
+        completed on other nodes, call `barrier` first. When this method returns, the file has been synced to disk and
+        verified. Use `restore` to create a new node from it.
+
+        Args:
+            path: The path of the new file.
+
+        Returns:
+            A `Backup`, which describes the file.
+
+        Raises:
+            FileExistsError: `path` already exists.
+            ReplidictError: The file can't be written. The node keeps running.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d["a"] = 1
+            >>> d.backup("monday.backup").revision
+            1
+            >>> ReplicatedDict.restore("monday.backup", "restored")
+            >>> with ReplicatedDict("restored") as restored:
+            ...     restored["a"]
+            1
+        """
+        if (failure := self._host.bare_node.failure) is not None:
+            raise_copy(failure)
+        return self._host.backups.make(path)
+
+    @staticmethod
+    def restore(backup: str | os.PathLike[str], path: str | os.PathLike[str], *, address: str | None = None) -> None:
+        """Create a node's directory from a backup or an automatic snapshot.
+
+        The new node is the only member of a new cluster. Open it with the same `path` and `address`.
+
+        Args:
+            backup: The path of the backup or snapshot.
+            path: The directory to create.
+            address: "host:port" of the new node, or None for a single node without a network.
+
+        Raises:
+            StorageError: The backup is damaged, or `path` already contains a node; nothing was changed.
+            ValueError: `address` is invalid, or `path` is empty.
+        """
+        restore(Path(backup).absolute(), absolute(path), NO_NETWORK if address is None else member_of(address))
 
     # -- closing ----------------------------------------------------------------------------------------------------
 

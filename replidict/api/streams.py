@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple
 
-from replidict.api.internals import Internals, K, Unpicklable, V
+from replidict.api.internals import Internals, Unpicklable, V
 from replidict.api.watch import BlockingIterator, Reader
 from replidict.errors import HistoryLost, NotCommitted, OutcomeUnknown, brief
 from replidict.machine import commands as cmd
@@ -353,27 +353,3 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
     def __repr__(self) -> str:
         closed = ", closed" if self._reader.cursor.closed else ""
         return f"<Following of {brief(self._reader.prefix)} after {self._reader.position}{closed}>"
-
-
-class Streams(Internals[K, V]):
-    """Mixin that adds `stream()` to `ReplicatedDict`."""
-
-    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
-        """Return the stream with this prefix: a numbered history of values that any node can follow.
-
-        Args:
-            prefix: The prefix of the entries' keys, such as "audit/".
-            keep: How many entries to keep, or None for all. If there are more, each append removes the oldest ones.
-
-        Returns:
-            A `Stream`, with `append`, `read`, `follow`, `last` and `len`.
-
-        Raises:
-            ValueError: An argument is invalid.
-
-        Example:
-            >>> audit = d.stream("audit/", keep=10_000)
-            >>> audit.append({"user": "alice", "did": "log in"})
-            1
-        """
-        return Stream(self, prefix, keep)

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, Unpack, overload
 
 from typing_extensions import override
 
-from replidict.api.coordination import StoreOptions, fence_of, modifiers_of, with_options
 from replidict.api.internals import ABSENT, D, K, Unpicklable, V
 from replidict.api.locks import Held
 from replidict.api.views import Items, Keys, Values
+from replidict.api.write_options import StoreOptions, fence_of, modifiers_of, with_options
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode_key, value_of
@@ -46,7 +46,7 @@ from replidict.node.read_set import ReadSet
 from replidict.options import Options
 
 if TYPE_CHECKING:
-    from replidict.api.writing import Pairs
+    from replidict.api.internals import Pairs
 
 
 # -- transaction writes -----------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, ra
 from replidict.machine.codec import decode_key, value_of
 from replidict.machine.equality import place
 from replidict.machine.outcomes import Item, KeyChange
-from replidict.node.arguments import number_of, seconds_of, warn_of_pattern
+from replidict.node.arguments import number_of, seconds_of
 from replidict.node.reads import confirm
 from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.threads import in_node_thread
@@ -432,60 +432,3 @@ class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
             return super()._wait(seconds)
         self._node.look(self._reader.look)
         return True
-
-
-class Watching(Internals[K, V]):
-    """Mixin that adds `watch()` to `ReplicatedDict`."""
-
-    def watch(
-        self,
-        key: K = ANY,
-        *,
-        prefix: str | None = None,
-        after: int | None = None,
-        snapshot: bool = False,
-        resync: bool = False,
-    ) -> Watch[K, V]:
-        """Watch the changes to some or all keys.
-
-        Each change is reported once and in order, together with the other changes that the same command made. By
-        default, the watch begins with the first change that this node applies after the call. A slow reader does not
-        slow the node down, but gets `HistoryLost` if it falls too far behind: the node keeps only recent changes in
-        memory, up to `Options(history_entries=..., history_bytes=...)`.
-
-        Args:
-            key: The key to watch; by default all keys. Patterns are not supported: "job/*" is an ordinary key.
-            prefix: The prefix of the str keys to watch, or None for all keys.
-            after: Begin with the first change after this revision. The revision may come from another node. Changes
-                from before this node was started are usually not in memory, so pass `resync=True` as well. By default,
-                the watch begins with the next change.
-            snapshot: Begin with the current state, as a `Change` of kind "snapshot". The changes after it follow
-                without a gap.
-            resync: If this node no longer has the next change in memory, return a snapshot instead of raising
-                `HistoryLost`.
-
-        Returns:
-            A `Watch`: an iterator over `Change` objects, with the methods `next(timeout)` and `close()`. It is also a
-            context manager.
-
-        Raises:
-            HistoryLost: This node no longer has the changes after `after` in memory. Not raised with `resync=True`.
-            ValueError: An argument is invalid.
-            EncodingError: `key` is too long, or its type can't be used for keys.
-            ClosedError: The dict is closed.
-            StorageError: The node has stopped.
-
-        Example:
-            >>> d["settings/color"] = "red"
-            >>> with d.watch(prefix="settings/", snapshot=True) as changes:
-            ...     d["settings/size"] = 7
-            ...     for change in changes:
-            ...         for event in change.events:
-            ...             print(change.kind, event.kind, event.key, event.value)
-            ...         if change.revision == 2:
-            ...             break
-            snapshot set settings/color red
-            changes set settings/size 7
-        """
-        warn_of_pattern(self._host.node.machine, key, prefix)
-        return Watch(self, key, prefix, after, snapshot, resync)
