@@ -17,46 +17,41 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypedDict, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, overload
 
-from replidict.aio.calls import AsyncInternals, Calls, Taking, in_thread
+from replidict.aio.calls import Taking, in_thread
 from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
-from replidict.aio.locks import Lock, make_waits
+from replidict.aio.locks import Lock
 from replidict.aio.queues import Queue, Stream
+from replidict.aio.waiting import Driver
 from replidict.aio.watch import Watch
-from replidict.api.internals import ABSENT, D, K, Unpicklable, V
-from replidict.api.leases import lease_steps
+from replidict.api.core import ABSENT, D, K, Unpicklable, V, warn_of_attribute
+from replidict.api.internals import core_of
+from replidict.api.leases import BaseLease, request_lease
 from replidict.api.locks import (
     Held,
-    wanted_lock,
-    wanted_permit,
+    lock_spec,
+    permit_spec,
 )
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
-from replidict.api.transaction import Commit, Transaction, committing, conflict
-from replidict.api.views import ReadOptions, Values, Versioned
+from replidict.api.transaction import Commit, Transaction, conflict
+from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
-from replidict.api.write_options import WriteOptions, checked, fence_of, with_options
+from replidict.api.write_options import fence_of, modifiers_of
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
-from replidict.node.arguments import check_runs, check_takes, seconds_of, ttl_of, warn_of_options, warn_of_pattern
+from replidict.node.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.node.backups import Backup
-from replidict.node.calls import Returned
+from replidict.node.keyspace import warn_of_pattern
+from replidict.node.waiting import Arguments, Returned, Waiter, is_loading
 from replidict.status import LockInfo, Member, Status
 
 if TYPE_CHECKING:
-    from replidict.api.internals import Pairs
+    from replidict.api.core import Pairs
 
 
-class TransactOptions(TypedDict, total=False):
-    """The options of `transact`."""
-
-    attempts: int | None
-    fence: Held | None
-    timeout: float | None
-
-
-class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K], Generic[K, V]):
+class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     """The coroutine interface of a dict. To get one, use `d.aio` or `replidict.aio.open`.
 
     Methods that may have to wait are coroutines. Their arguments, results and errors are the same as those of the
@@ -67,14 +62,20 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
     cancel its write, which may still be applied within its timeout.
     """
 
-    _instead = "snapshot() returns a plain dict; `aio` of a dict gives the same object each time"
+    _instead = "open the directory there as well, with share=True in both, or send snapshot(), a plain dict"
 
     def __init__(self, d: ReplicatedDict[K, V]) -> None:
         """Use `d.aio` instead, which always returns the same object."""
         self.sync = d
-        self._host, self._codec, self._decode, self._options = d._host, d._codec, d._decode, d._options
-        self._operations, self._timeout, self._prefix = d._operations, d._timeout, d._prefix
-        self._calls = Calls(d)
+        """The underlying `ReplicatedDict`, whose methods block the calling thread."""
+        self._core = core_of(d)
+        self._driver = Driver(self._core)
+
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            warn_of_attribute(self, name)
+            super().__setattr__(name, value)
 
     # -- plain reads --------------------------------------------------------------------------------------------------
 
@@ -137,9 +138,19 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
     # -- reads that may wait ------------------------------------------------------------------------------------------
 
     @overload
-    async def get(self, key: K, /, **options: Unpack[ReadOptions]) -> V | None: ...
+    async def get(
+        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
+    ) -> V | None: ...
     @overload
-    async def get(self, key: K, default: V | D, **options: Unpack[ReadOptions]) -> V | D: ...
+    async def get(
+        self,
+        key: K,
+        default: V | D,
+        *,
+        linearizable: bool = ...,
+        max_staleness: float | None = ...,
+        timeout: float | None = ...,
+    ) -> V | D: ...
     async def get(
         self,
         key: K,
@@ -167,20 +178,15 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
         return self.sync.versioned(key)
 
     async def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
-        seconds = self._seconds(timeout)
-        if linearizable:
-            await self._calls.make_current(seconds)
-        elif max_staleness is not None:
-            await self._calls.make_recent(seconds_of(max_staleness, "max_staleness"), seconds)
-        else:
-            await self._calls.shown(seconds)
+        if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
+            await self._driver.run(wait)
 
     async def barrier(self, *, timeout: float | None = None) -> None:
         """Wait until this node's copy includes every write that completed on any node before this call.
 
         Raises `ReadTimeout` if that takes longer than `timeout` seconds.
         """
-        await self._calls.make_current(self._seconds(timeout), applied=True)
+        await self._driver.run(Waiter.read_barrier, self._core.seconds(timeout), True)
 
     async def wait_ready(self, timeout: float | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date. Returns False after a timeout."""
@@ -196,43 +202,84 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
-    @with_options(WriteOptions)
-    async def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
+    async def set(
+        self,
+        key: K,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
-        modifiers, seconds = checked(self, options)
-        operation, size = self._operations.put(key, value, modifiers)
-        return await self._calls.write(operation, size, seconds)  # type: ignore[return-value]
+        core, waiter = self._core, self._driver.waiter()
+        prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
+        return await waiter.run(waiter.write(prepared, core.seconds(timeout)))  # type: ignore[arg-type]
 
-    @with_options(WriteOptions)
-    async def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
+    async def add(
+        self,
+        key: K,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the key is absent. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.add(key, value, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return await self._driver.run(self._core.operations.add, key, value, modifiers, self._core.seconds(timeout))
 
-    @with_options(WriteOptions)
-    async def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
+    async def compare_and_set(
+        self,
+        key: K,
+        expected: V,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the current value equals `expected`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return await self._driver.run(
+            self._core.operations.compare_and_set, key, expected, value, modifiers, self._core.seconds(timeout)
+        )
 
-    @with_options(WriteOptions)
-    async def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
+    async def replace(
+        self,
+        key: K,
+        value: V,
+        *,
+        revision: int,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the current value was written at `revision`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.replace(key, value, revision, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return await self._driver.run(
+            self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
+        )
 
     async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
         """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.expire(key, ttl, self._seconds(timeout)))
+        return await self._driver.run(self._core.operations.expire, key, ttl, self._core.seconds(timeout))
 
     async def increment(
         self,
@@ -247,11 +294,13 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.increment(key, by, default, self._seconds(timeout), ttl))
+        return await self._driver.run(
+            self._core.operations.increment, key, by, default, self._core.seconds(timeout), ttl
+        )
 
     async def delete(self, key: K, *, timeout: float | None = None) -> bool:
         """Remove a key. Returns whether it was present. Cancelling the call does not cancel the write."""
-        return await self._calls.make(self._operations.delete(key, self._seconds(timeout)))
+        return await self._driver.run(self._core.operations.delete, key, self._core.seconds(timeout))
 
     @overload
     async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
@@ -265,7 +314,7 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
         Cancelling the call does not cancel the write. If the key is removed anyway, its value is lost.
         """
         try:
-            return await self._calls.make(self._operations.pop(key, self._seconds(timeout)))
+            return await self._driver.run(self._core.operations.pop, key, self._core.seconds(timeout))
         except KeyError:
             if default is ABSENT:
                 raise
@@ -276,7 +325,7 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
 
         Cancelling the call does not cancel the write. If the pair is removed anyway, it is lost.
         """
-        return await self._calls.make(self._operations.popitem(self._seconds(timeout)))
+        return await self._driver.run(self._core.operations.popitem, self._core.seconds(timeout))
 
     @overload
     async def setdefault(
@@ -289,11 +338,11 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
 
         Cancelling the call does not cancel the write.
         """
-        return await self._calls.make(self._operations.setdefault(key, default, self._seconds(timeout)))
+        return await self._driver.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Remove all keys. Cancelling the call does not cancel the write."""
-        await self._calls.make(self._operations.clear(self._seconds(timeout)))
+        await self._driver.run(self._core.operations.clear, self._core.seconds(timeout))
 
     @overload
     async def update(self, other: Pairs[K, V], /) -> None: ...
@@ -310,22 +359,30 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
         not cancel a command that was already sent, but the remaining commands are not sent.
         """
         warn_of_options(values)
-        await self._calls.make(self._operations.update(other, values, self._timeout))
+        await self._driver.run(self._core.operations.update, other, values, self._core.timeout)
 
-    @with_options(WriteOptions)
-    async def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
+    async def set_many(
+        self,
+        pairs: Pairs[K, V],
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store many values in one command, with the options of `set`. Returns the revision of this write.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
         """
-        return await self._calls.make(self._operations.set_many(pairs, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return await self._driver.run(self._core.operations.set_many, pairs, modifiers, self._core.seconds(timeout))
 
     async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
         """Remove many keys in one command. Returns how many were present.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
         """
-        return await self._calls.make(self._operations.delete_many(keys, self._seconds(timeout)))
+        return await self._driver.run(self._core.operations.delete_many, keys, self._core.seconds(timeout))
 
     # -- watching -----------------------------------------------------------------------------------------------------
 
@@ -340,6 +397,9 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
     ) -> Watch[K, V]:
         """Watch the changes to some or all keys. See `ReplicatedDict.watch` for arguments and errors.
 
+        If a dict with `share=True` has not loaded its copy yet, this call waits for the copy as plain reads do, unless
+        `snapshot` is True. To keep the event loop running meanwhile, `await wait_ready()` first.
+
         Returns:
             A `Watch`: an asynchronous iterator over `Change` objects. It is also an asynchronous context manager. Use
             it only in the event loop in which `watch` was called.
@@ -353,8 +413,12 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
             ...         break
             snapshot [('settings/theme', 'dark')]
         """
-        warn_of_pattern(self._host.node.machine, key, prefix)
-        return Watch(self, key, prefix, after, snapshot, resync)
+        core = self._core
+        if not snapshot:  # the watch needs the current revision, so it waits like a plain read
+            core.await_loaded()
+        if core.node.copied:
+            warn_of_pattern(core.keyspace, key, prefix)
+        return Watch(self._driver, key, prefix, after, snapshot, resync)
 
     # -- transactions -------------------------------------------------------------------------------------------------
 
@@ -376,29 +440,37 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
             >>> a["alice"], a["bob"]
             (40, 10)
         """
-        seconds = self._seconds(timeout)
-        fence_of(fence, self._host.node)
-        if linearizable:
-            await self._calls.make_current(seconds)
-        t: Transaction[K, V] = Transaction(await self._calls.shown(seconds), self._codec, self._options, self._prefix)
-        with Body(t) as body:
-            yield t
+        seconds = self._core.seconds(timeout)
+        await self._catch_up(linearizable, None, timeout)
+        token = fence_of(fence, self._core)
+        with Body(self._core) as body:
+            yield body.transaction
         if body.error is not None:
             raise conflict(body.changed) from body.error
-        await self._calls.make(committing(t, seconds, fence))
+        await self._driver.run(body.state.commit, seconds, token)
 
     @overload
     async def transact(
-        self, function: Callable[..., Awaitable[Returned]], *args: Any, **options: Unpack[TransactOptions]
+        self,
+        function: Callable[[Transaction[K, V], *Arguments], Awaitable[Returned]],
+        *args: *Arguments,
+        attempts: int | None = ...,
+        fence: Held | None = ...,
+        timeout: float | None = ...,
     ) -> Returned: ...
     @overload
     async def transact(
-        self, function: Callable[..., Returned], *args: Any, **options: Unpack[TransactOptions]
+        self,
+        function: Callable[[Transaction[K, V], *Arguments], Returned],
+        *args: *Arguments,
+        attempts: int | None = ...,
+        fence: Held | None = ...,
+        timeout: float | None = ...,
     ) -> Returned: ...
     async def transact(
         self,
-        function: Callable[..., Any],
-        *args: Any,
+        function: Callable[[Transaction[K, V], *Arguments], Any],
+        *args: *Arguments,
         attempts: int | None = None,
         fence: Held | None = None,
         timeout: float | None = None,
@@ -418,36 +490,37 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
             >>> a["final"]
             'text'
         """
-        node, bell = await self._calls.copied(), self._calls.bell()
-        fence_of(fence, self._host.node)
+        core, waiter = self._core, self._driver.waiter()
+        if is_loading(core.node):
+            await self._driver.run(Waiter.until_loaded, core.timeout)
+        token = fence_of(fence, core)
         check_runs(function, "transact")
-        with Attempts(node, self._seconds(timeout), attempts, bell.ring) as tries:
+        with Attempts(waiter, core.seconds(timeout), attempts) as tries:
+            await self._catch_up(False, None, timeout)
             current = False  # whether the copy is known to include every write from before this call
             while True:
-                shown = await self._calls.shown(tries.seconds())
-                t: Transaction[K, V] = Transaction(shown, self._codec, self._options, self._prefix)
-                with Body(t) as body:
+                with Body(core) as body:
                     try:
-                        returned = function(t, *args)
+                        returned = function(body.transaction, *args)
                         result = await returned if inspect.isawaitable(returned) else returned
                     except Exception:
                         if body.may_be_stale():
-                            await self._calls.make_current(tries.seconds())
+                            await self._driver.run(Waiter.read_barrier, tries.seconds())
                         raise
                     if not current and body.only_read:
-                        await self._calls.make_current(tries.seconds())
+                        await self._catch_up(True, None, tries.seconds())
                         current = True
                         body.check()
                 if body.error is None:
                     try:
-                        await self._calls.make(committing(t, tries.seconds(), fence, tries.before_commit))
+                        await self._driver.run(body.state.commit, tries.seconds(), token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
                         keys = error.keys
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                await make_waits(tries.again(keys), bell)
+                await waiter.run(tries.again(keys))
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 
@@ -476,11 +549,10 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
             >>> "workers/7" in a
             False
         """
-        seconds, calls = ttl_of(ttl), self._calls
+        seconds, driver = ttl_of(ttl), self._driver
 
         async def take() -> Lease:
-            node, bell = await calls.copied(), calls.bell()
-            return Lease(calls, await make_waits(lease_steps(node, seconds, calls.timeout, bell.ring), bell))
+            return Lease(driver, await driver.run(request_lease, seconds, driver.core.timeout))
 
         return Taking(take)
 
@@ -492,11 +564,11 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
             ...     await a.set("report/total", 17, fence=held)
             1
         """
-        return Lock(self, wanted_lock(name, ttl, shared, info))
+        return Lock(self._driver, lock_spec(name, ttl, shared, info))
 
     def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Lock:
         """Create a semaphore with this number of permits for the whole cluster. See `ReplicatedDict.semaphore`."""
-        return Lock(self, wanted_permit(name, permits, ttl, info))
+        return Lock(self._driver, permit_spec(name, permits, ttl, info))
 
     def locks(self) -> tuple[LockInfo, ...]:
         """Return the holders of all locks and permits, according to this node's copy.
@@ -510,7 +582,7 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
 
         If the call is cancelled, the holder may still lose the lock.
         """
-        return await self._calls.make(self._operations.break_lock(name, token, self._timeout))
+        return await self._driver.run(self._core.operations.break_lock, name, token, self._core.timeout)
 
     def run_as_leader(
         self, name: str, work: Callable[[Held], Awaitable[object]], *, ttl: float = 10.0, info: str = ""
@@ -539,9 +611,9 @@ class AsyncDict(Unpicklable, AsyncInternals[K, V], Collection[K], Reversible[K],
         """
         check_runs(work, "run_as_leader")
         check_takes(work, "run_as_leader", "held")
-        if self._calls.failure is not None:
-            raise_copy(self._calls.failure)
-        return Leadership(self._calls, wanted_lock(name, ttl, False, info), work)
+        if self._core.node.failure is not None:
+            raise_copy(self._core.node.failure)
+        return Leadership(self._driver, lock_spec(name, ttl, False, info), work)
 
     def leader(self, name: str) -> LockInfo | None:
         """Return the leader of `name` according to this node's copy, or None if there is none."""
@@ -595,9 +667,10 @@ async def catch_up(
 async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], seconds: float) -> int:
     """Apply the checks and writes that `fill` adds to a `Commit`. Returns their revision. Unlike a `Transaction`, this
     does not read this node's copy."""
-    command = Commit(await a._calls.copied(seconds), a._codec, a._options, a._prefix)
+    core = core_of(a.sync)
+    command = Commit(core.keyspace, core.codec)
     fill(command)
-    return await a._calls.make(command.steps(seconds))
+    return await a._driver.run(command.send, seconds)
 
 
 # -- opening ----------------------------------------------------------------------------------------------------------

@@ -12,16 +12,18 @@ from inspect import isawaitable
 from math import inf
 from typing import Self
 
-from replidict.aio.calls import Bell, Calls, ended
-from replidict.aio.locks import obtain
-from replidict.api.internals import Unpicklable
-from replidict.api.leadership import next_pause
+from replidict.aio.calls import ended
+from replidict.aio.waiting import Driver, TaskWaiter
+from replidict.api.core import Unpicklable
+from replidict.api.leadership import WorkResult, next_pause
 from replidict.api.locks import (
     Held,
+    acquire,
     is_held,
+    release,
 )
 from replidict.errors import ClosedError, LockLost, ReplidictError, brief
-from replidict.node.locks import Wanted
+from replidict.node.locks import LockSpec
 
 logger = logging.getLogger(__name__)
 
@@ -39,13 +41,13 @@ class Leadership(Unpicklable):
 
     _instead = "open the directory there with share=True, and call run_as_leader() there"
 
-    def __init__(self, calls: Calls, wanted: Wanted, work: Callable[[Held], Awaitable[object]]) -> None:
-        self._calls, self._wanted, self._work = calls, wanted, work
+    def __init__(self, driver: Driver, spec: LockSpec, work: Callable[[Held], Awaitable[object]]) -> None:
+        self._driver, self._core, self._spec, self._work = driver, driver.core, spec, work
         self._held: Held | None = None
         self.error: Exception | None = None
         """The error that stopped this candidate, if any. Otherwise, the most recent error that the work raised, or
         None."""
-        self._task = asyncio.get_running_loop().create_task(self._stand(), name=f"candidate {wanted.name}")
+        self._task = asyncio.get_running_loop().create_task(self._campaign(), name=f"candidate {spec.name}")
 
     @property
     def is_leader(self) -> bool:
@@ -73,54 +75,54 @@ class Leadership(Unpicklable):
     async def __aexit__(self, *exception: object) -> None:
         await self.stop()
 
-    async def _stand(self) -> None:
-        pause = 0.0
+    async def _campaign(self) -> None:
+        node, pause = self._core.node, 0.0
         while True:
-            bell = self._calls.bell()
+            waiter = self._driver.waiter()
             try:
-                node = await self._calls.copied(inf)  # no timeout, as when waiting for the lock
-                held = await obtain(node, self._calls.dict, bell, self._wanted, None)
+                await waiter.run(waiter.until_loaded(inf))  # no timeout, as when waiting for the lock
+                held = await waiter.run(acquire(waiter, self._core, self._spec, None))
             except ClosedError:
                 return
             except ReplidictError as error:
-                if self._calls.failure is None:
+                if node.failure is None:
                     self.error = error
-                    logger.exception("this candidate for the leadership of %r has ended", self._wanted.name)
+                    logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
                 return
             assert held is not None, "it waits for as long as it takes"
             began = node.clock()
-            failed = await self._lead(held, bell)
-            if failed is None:
+            result = await self._lead(held, waiter)
+            if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, node.clock() - began) if failed else 0.0
+            pause = next_pause(pause, node.clock() - began) if result is WorkResult.FAILED else 0.0
             await asyncio.sleep(pause * node.engine.rng.uniform(1, 2))
 
-    async def _lead(self, held: Held, bell: Bell) -> bool | None:
-        """Run the work once. See `_outcome` for the return value."""
+    async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
+        """Run the work once, and release the lock."""
         self._held = held
-        work = asyncio.get_running_loop().create_task(self._do(held), name=f"leader {self._wanted.name}")
-        work.add_done_callback(lambda _: bell.ring())
+        work = asyncio.get_running_loop().create_task(self._do(held), name=f"leader {self._spec.name}")
+        work.add_done_callback(lambda _: waiter.wake())
         try:
             while not work.done() and not held.lost.is_set():
-                await bell.wait()  # also rings when the lock is lost, because `obtain` gave `bell.ring` to the request
+                await waiter.wait()  # the lock's request wakes the same waiter when the lock is lost
             work.cancel()
             await asyncio.wait([work])
         except asyncio.CancelledError:
-            held._node.locks.end_work(held._request)
+            self._core.node.locks.end_work(held._request)
             work.cancel()
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
-                await ended(work, self._calls.timeout)
+                await ended(work, self._core.timeout)
             if work.done():
                 self._outcome(work, held)
             else:
-                held._node.locks.abandon_work(held._request)
+                self._core.node.locks.abandon_work(held._request)
             raise
         else:
             return self._outcome(work, held)
         finally:
             self._held = None
             with suppress(LockLost):
-                await self._calls.give_back(held)
+                await self._driver.run(release, held, self._core.timeout)
 
     async def _do(self, held: Held) -> None:
         result = self._work(held)
@@ -131,20 +133,19 @@ class Leadership(Unpicklable):
             )
         await result
 
-    def _outcome(self, work: asyncio.Task[None], held: Held) -> bool | None:
-        """Return None if the work is done and the task should exit, True if the work failed while the lock was held,
-        and False if the lock was lost or the work was cancelled."""
+    def _outcome(self, work: asyncio.Task[None], held: Held) -> WorkResult:
+        """Return how the work has ended, and log its error. Work that was cancelled counts as `LOST`."""
         if work.cancelled():
-            return False
+            return WorkResult.LOST
         error = work.exception()
         if error is None:
-            return False if held.lost.is_set() else None
+            return WorkResult.LOST if held.lost.is_set() else WorkResult.FINISHED
         if not isinstance(error, Exception):
             raise error
         self.error = error
-        logger.error("the work of the leader of %r failed", self._wanted.name, exc_info=error)
-        return not held.lost.is_set()
+        logger.error("the work of the leader of %r failed", self._spec.name, exc_info=error)
+        return WorkResult.LOST if held.lost.is_set() else WorkResult.FAILED
 
     def __repr__(self) -> str:
         state = "leads" if self.is_leader else "over" if self._task.done() else "stands"
-        return f"<{type(self).__name__} {self._wanted.name!r}, {state}>"
+        return f"<{type(self).__name__} {self._spec.name!r}, {state}>"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Self
 
-from replidict.aio.calls import Calls
-from replidict.api.leases import GrantedLease
+from replidict.aio.waiting import Driver
+from replidict.api.leases import BaseLease
 from replidict.node.leases import HeldLease
 
 
-class Lease(GrantedLease):
+class Lease(BaseLease):
     """A lease. Like `replidict.Lease`, but `revoke` is a coroutine and the context manager is asynchronous.
 
     Example:
@@ -19,9 +19,9 @@ class Lease(GrantedLease):
         True
     """
 
-    def __init__(self, calls: Calls, held: HeldLease) -> None:
-        super().__init__(calls.dict, held)
-        self._calls = calls
+    def __init__(self, driver: Driver, held: HeldLease) -> None:
+        super().__init__(driver.core, held)
+        self._driver = driver
 
     async def revoke(self) -> None:
         """End the lease now, and delete all its keys in a single change. Does nothing if the lease has already ended.
@@ -29,10 +29,7 @@ class Lease(GrantedLease):
         `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If the call is
         cancelled, the lease still ends.
         """
-        bell = self._calls.bell()
-        self._leases.revoke(self._held, "it was revoked", bell.ring)
-        await bell.wait(self._timeout)
-        self._dict = None
+        await self._driver.run(self._revoke)
 
     async def __aenter__(self) -> Self:
         return self

@@ -3,47 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
-from typing import Any
 
 from typing_extensions import override
 
-from replidict.aio.calls import AsyncInternals, Bell
+from replidict.aio.waiting import Driver
 from replidict.api.locks import (
+    BaseLock,
     Held,
-    OpenLock,
-    acquire_steps,
-    not_held,
-    not_obtained,
-    waiting_for,
 )
 from replidict.errors import ReplidictError
-from replidict.node.calls import Returned
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import Wanted
+from replidict.node.locks import LockSpec
 
 
-async def obtain(
-    node: LocalNode, d: object, bell: Bell, wanted: Wanted, seconds: float | None, *, wait: bool = True
-) -> Held | None:
-    """Request a lock and wait until it is granted. See `acquire_steps`."""
-    return await make_waits(acquire_steps(node, d, wanted, seconds, wait, bell.ring), bell)
-
-
-async def make_waits(waits: Generator[float | None, bool, Returned], bell: Bell) -> Returned:
-    """Run a generator such as `acquire_steps` to completion, and return its result. Each time the generator yields a
-    timeout, wait until `bell` rings or the timeout expires."""
-    try:
-        left = next(waits)
-        while True:
-            left = waits.send(await bell.wait(left))
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
-    finally:
-        waits.close()  # withdraws the request if the task was cancelled
-
-
-class Lock(OpenLock):
+class Lock(BaseLock):
     """A lock or a semaphore for the whole cluster. It has the methods of `asyncio.Lock`, but `release` must be awaited.
 
     `async with lock as held:` raises `LockTimeout` if the lock can't be acquired within the dict's timeout. If the lock
@@ -57,7 +29,9 @@ class Lock(OpenLock):
         >>> await lock.release()
     """
 
-    _dict: AsyncInternals[Any, Any]
+    def __init__(self, driver: Driver, spec: LockSpec) -> None:
+        super().__init__(driver.core, spec)
+        self._driver = driver
 
     @staticmethod
     @override
@@ -81,13 +55,7 @@ class Lock(OpenLock):
                 of permits.
             ClosedError, StorageError: The node has stopped.
         """
-        wait, seconds = waiting_for(blocking, timeout, self._timeout)
-        calls = self._dict._calls
-        held = await obtain(await calls.copied(), calls.dict, calls.bell(), self._wanted, seconds, wait=wait)
-        if held is None:
-            return False
-        self._permits.add(self._owner(), held)
-        return True
+        return await self._driver.run(self._acquire, blocking, timeout) is not None
 
     async def release(self) -> None:
         """Release the lock or permit that this task acquired most recently.
@@ -99,17 +67,10 @@ class Lock(OpenLock):
             RuntimeError: This object does not hold the lock.
             LockLost: The lock was lost before this call. It can be acquired again.
         """
-        permits = self._permits.take(self._owner())
-        if not permits:
-            raise not_held(self.name, self._permits)
-        await self._dict._calls.give_back(permits[0])
+        await self._driver.run(self._release, 1)
 
     async def __aenter__(self) -> Held:
-        if not await self.acquire(timeout=self._timeout):
-            raise not_obtained(self._dict._host.node, self.name, self._timeout)
-        held = self.held
-        assert held is not None
-        return held
+        return await self._driver.run(self._enter)
 
     async def __aexit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         try:
@@ -119,7 +80,7 @@ class Lock(OpenLock):
                 raise
 
     def __repr__(self) -> str:
-        held = f"{len(self._permits)} of {self._wanted.permits} permits held" if self._wanted.permits > 1 else (
+        held = f"{len(self._permits)} of {self._spec.permits} permits held" if self._spec.permits > 1 else (
             "locked" if self._permits else "unlocked"
         )  # fmt: skip
         return f"<replidict.aio.Lock object {self.name!r}, {held} here, at {id(self):#x}>"

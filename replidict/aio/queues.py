@@ -1,33 +1,39 @@
-"""`Stream` and `Queue` for asyncio, and the `AsyncDict` methods that create them."""
+"""`Stream` and `Queue` for asyncio."""
 
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, Generic, Self, overload
+from typing import Any, Generic, Protocol, Self, overload
 
-from replidict.aio.calls import AsyncInternals, Taking
-from replidict.aio.locks import obtain
+from replidict.aio.calls import Taking
+from replidict.aio.waiting import Driver
 from replidict.aio.watch import WaitingIterator
-from replidict.api.internals import V
-from replidict.api.queues import FINISHED, GIVEN_BACK, OpenQueue, TakenJob, nothing_taken, wait_arguments
-from replidict.api.streams import Entry, EntryReader, OpenStream, adopting, after_of
+from replidict.api.core import HasCore, V
+from replidict.api.locks import Held
+from replidict.api.queues import BaseJob, BaseQueue
+from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
 from replidict.api.transaction import Transaction
-from replidict.errors import NotCommitted
-from replidict.machine import commands as cmd
+
+
+class HasDriver(HasCore[V], Protocol[V]):
+    """An `AsyncDict`, or an object that belongs to one."""
+
+    _driver: Driver
+
 
 # -- streams ----------------------------------------------------------------------------------------------------------
 
 
-class Stream(OpenStream[V]):
+class Stream(BaseStream[V]):
     """A stream. Like `replidict.Stream`, but `append` is a coroutine and `follow` returns an asynchronous iterator."""
 
-    _dict: AsyncInternals[Any, V]
+    def __init__(self, d: HasDriver[V], prefix: str, keep: int | None) -> None:
+        super().__init__(d, prefix, keep)
+        self._driver = d._driver
 
     async def append(self, value: V, *, timeout: float | None = None) -> int:
         """Append a value, and return its number. See `replidict.Stream.append`."""
-        seconds = self._dict._seconds(timeout)
-        await self._dict._calls.copied(seconds)
-        return await self._dict._calls.make(self._appending(value, seconds))
+        return await self._driver.run(self._append, value, timeout)
 
     def follow(self, after: int | None = None) -> Following[V]:
         """Return an asynchronous iterator that yields each entry once, in order. See `replidict.Stream.follow`.
@@ -42,7 +48,7 @@ class Stream(OpenStream[V]):
             ...         break
             Entry(number=1, value='created')
         """
-        return Following(self._dict, self._prefix, after_of(after))
+        return Following(self, self._prefix, after_of(after))
 
 
 class Following(WaitingIterator[Entry[V]], Generic[V]):
@@ -53,9 +59,9 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
     _instead = "open the directory there with share=True, and call follow(after=...) with the last number"
 
-    def __init__(self, d: AsyncInternals[Any, V], prefix: str, after: int | None) -> None:
-        super().__init__(d)
-        self._reader = EntryReader(d, prefix, after, self._bell.ring)
+    def __init__(self, d: HasDriver[V], prefix: str, after: int | None) -> None:
+        super().__init__(d._driver)
+        self._reader = EntryReader(d._core, prefix, after, self._waiter.wake)
 
     async def next(self, timeout: float | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""
@@ -65,10 +71,12 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 # -- queues -----------------------------------------------------------------------------------------------------------
 
 
-class Job(TakenJob[V]):
+class Job(BaseJob[V]):
     """A job. Like `replidict.Job`, but `done` and `give_back` must be awaited, except for `done(t)`."""
 
-    _dict: AsyncInternals[Any, V]
+    def __init__(self, driver: Driver, held: Held) -> None:
+        super().__init__(driver.core, held)
+        self._driver = driver
 
     @overload
     def done(self) -> Coroutine[Any, Any, None]: ...
@@ -77,22 +85,16 @@ class Job(TakenJob[V]):
     def done(self, t: Transaction[Any, Any] | None = None) -> Coroutine[Any, Any, None] | None:
         """Remove the job: `await job.done()`, or `job.done(t)` with a transaction. See `replidict.Job.done`."""
         if t is None:
-            return self._end(cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
+            return self._done()
         self._finish_with(t)
         return None
 
+    async def _done(self) -> None:
+        await self._driver.run(self._finish)
+
     async def give_back(self, delay: float = 0.0) -> None:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        await self._end(self._giving_back(delay), GIVEN_BACK)
-
-    async def _end(self, operation: cmd.Operation, how: str) -> None:
-        if (sent := self._before_ending(how)) is not None:
-            try:
-                result = await self._dict._calls.write(operation, 64, self._dict._timeout)
-            except NotCommitted as error:
-                self._after_ending(how, sent, error)
-            else:
-                self._after_ending(how, sent, result)
+        await self._driver.run(self._give_back, delay)
 
     async def __aenter__(self) -> Self:
         return self
@@ -106,7 +108,7 @@ class Job(TakenJob[V]):
                 raise
 
 
-class Queue(OpenQueue[V]):
+class Queue(BaseQueue[V]):
     """A queue of jobs. Like `replidict.Queue`, but `put` and `get` must be awaited.
 
     Example:
@@ -118,13 +120,13 @@ class Queue(OpenQueue[V]):
         newsletter
     """
 
-    _dict: AsyncInternals[Any, V]
+    def __init__(self, d: HasDriver[V], prefix: str, ttl: float) -> None:
+        super().__init__(d, prefix, ttl)
+        self._driver = d._driver
 
     async def put(self, value: V, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
         """Add a job, and return its number. See `replidict.Queue.put`."""
-        seconds = self._dict._seconds(timeout)
-        await self._dict._calls.copied(seconds)
-        return await self._dict._calls.make(self._putting(value, priority, delay, seconds))
+        return await self._driver.run(self._put, value, priority, delay, timeout)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[V]]:
         """Take the first free job: `job = await jobs.get()`, or `async with jobs.get() as job`.
@@ -132,15 +134,7 @@ class Queue(OpenQueue[V]):
         If the call is cancelled after it has taken a job, the job is given back, as it is when an `async with` block
         raises an error. See `replidict.Queue.get` for arguments and errors.
         """
-        return Taking(lambda: self._take(block, timeout))
+        return Taking(lambda: self._get(block, timeout))
 
-    async def _take(self, block: bool, timeout: float | None) -> Job[V]:
-        calls = self._dict._calls
-        wait, seconds = wait_arguments(block, timeout, calls.timeout)
-        node = await calls.copied()
-        within = calls.timeout if seconds is None else min(seconds + 1.0, calls.timeout)
-        await calls.make(adopting(node, self._prefix, True, within))
-        held = await obtain(node, calls.dict, calls.bell(), self._wanted, seconds, wait=wait)
-        if held is None:
-            raise nothing_taken(node, self._prefix, seconds)
-        return Job(self._dict, held)
+    async def _get(self, block: bool, timeout: float | None) -> Job[V]:
+        return Job(self._driver, await self._driver.run(self._take, block, timeout))

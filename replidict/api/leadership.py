@@ -7,19 +7,20 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 
-from replidict.api.internals import Internals, Unpicklable
+from replidict.api.core import DictCore, Unpicklable
 from replidict.api.locks import (
     Held,
-    Wakeup,
-    give_back,
+    acquire,
     is_held,
-    obtain,
+    release,
 )
 from replidict.errors import ClosedError, ReplidictError
 from replidict.node.arguments import check_has_run, check_iterates_nothing
-from replidict.node.locks import Wanted
+from replidict.node.locks import LockSpec
+from replidict.node.waiting import ThreadWaiter, run
 from replidict.threads import Latch, in_node_thread
 
 logger = logging.getLogger(__name__)
@@ -27,6 +28,14 @@ logger = logging.getLogger(__name__)
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.1, 30.0
 """The minimum and maximum backoff after a leader's work function fails, in seconds. The backoff doubles with each
 failure. The actual wait is the backoff times a random factor between 1 and 2."""
+
+
+class WorkResult(Enum):
+    """How one run of a leader's work function has ended."""
+
+    FINISHED = "it returned while the lock was held, so the candidate stops"
+    FAILED = "it raised an error while the lock was held, so the candidate retries after a backoff"
+    LOST = "the lock was lost, so the candidate waits for it again"
 
 
 def next_pause(last: float, led: float) -> float:
@@ -60,15 +69,15 @@ class Leadership(Unpicklable):
 
     _instead = "open the directory there with share=True, and call run_as_leader() there"
 
-    def __init__(self, d: Internals[Any, Any], wanted: Wanted, work: Callable[[Held], object]) -> None:
-        self._node, self._wanted, self._work, self._timeout = d._host.node, wanted, work, d._timeout
-        self._dict: object = d  # keeps the dict open until this candidate has stopped
-        self._wakeup = Wakeup()
+    def __init__(self, core: DictCore[Any, Any], spec: LockSpec, work: Callable[[Held], object]) -> None:
+        self._node, self._spec, self._work, self._timeout = core.node, spec, work, core.timeout
+        self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
+        self._waiter = ThreadWaiter(core.node)
         self._stopping, self._ended = Latch(), Latch()
         self._held: Held | None = None
         self.error: Exception | None = None
         """The most recent error, whether `work` raised it or it stopped this candidate. None if there was none."""
-        self._thread = threading.Thread(target=self._run, name=f"candidate {wanted.name}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"candidate {spec.name}", daemon=True)
         self._thread.start()
 
     @property
@@ -83,7 +92,7 @@ class Leadership(Unpicklable):
         released anyway. Thread-safe and idempotent.
         """
         self._stopping.set()
-        self._wakeup.end()
+        self._waiter.end()
         held = self._held
         if held is not None:
             self._node.locks.end_work(held._request)
@@ -96,55 +105,54 @@ class Leadership(Unpicklable):
 
     def _run(self) -> None:
         try:
-            self._stand()
+            self._campaign()
         finally:
-            self._dict = None  # before setting `_ended`, so that the dict is no longer kept open when `stop` returns
+            self._core = None  # before setting `_ended`, so that the dict is no longer kept open when `stop` returns
             self._ended.set()
 
-    def _stand(self) -> None:
+    def _campaign(self) -> None:
         pause = 0.0
         while not self._stopping.is_set:
             try:
-                held = obtain(self._node, self._dict, self._wanted, None, wakeup=self._wakeup)
+                held = self._waiter.run(acquire(self._waiter, self._core, self._spec, None))
             except ClosedError:
                 return
             except ReplidictError as error:
                 if self._node.failure is None:
                     self.error = error
-                    logger.exception("this candidate for the leadership of %r has ended", self._wanted.name)
+                    logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
                 return
             if held is None:
                 return
             began = self._node.clock()
-            failed = self._lead(held)
-            if failed is None:
+            result = self._lead(held)
+            if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, self._node.clock() - began) if failed else 0.0
+            pause = next_pause(pause, self._node.clock() - began) if result is WorkResult.FAILED else 0.0
             self._stopping.wait(pause * self._node.engine.rng.uniform(1, 2))
 
-    def _lead(self, held: Held) -> bool | None:
-        """Run `work` once. Returns True if it failed, False if the lock was lost, or None if it finished, in which case
-        the candidate stops."""
+    def _lead(self, held: Held) -> WorkResult:
+        """Run `work` once, and release the lock."""
         self._held = held
-        failed: bool | None = None
+        outcome = WorkResult.FINISHED
         try:
             if not self._stopping.is_set:
                 result = self._work(held)
                 check_has_run(result, "run_as_leader", "use `d.aio.run_as_leader(...)`")
                 check_iterates_nothing(result, "run_as_leader")
         except Exception as error:
-            self.error, failed = error, True
-            logger.exception("the work of the leader of %r failed", self._wanted.name)
+            self.error, outcome = error, WorkResult.FAILED
+            logger.exception("the work of the leader of %r failed", self._spec.name)
         finally:
             self._held = None
             if held.lost.is_set():
-                failed = False
+                outcome = WorkResult.LOST
             try:
-                give_back(held, self._timeout)
+                run(self._node, release, held, self._timeout)
             except ReplidictError:
-                failed = False  # the lock was lost, so this does not count as a failure
-        return failed
+                outcome = WorkResult.LOST
+        return outcome
 
     def __repr__(self) -> str:
         state = "leads" if self.is_leader else "over" if self._ended.is_set else "stands"
-        return f"<{type(self).__name__} {self._wanted.name!r}, {state}>"
+        return f"<{type(self).__name__} {self._spec.name!r}, {state}>"

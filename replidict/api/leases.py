@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Generator
 from typing import Any, Self
 
-from replidict.api.internals import Internals, Unpicklable
-from replidict.errors import NotCommitted, raise_copy
+from replidict.api.core import DictCore, Unpicklable
+from replidict.errors import NotCommitted, raise_copy, waits_for_itself
 from replidict.node.calls import rounded
 from replidict.node.leases import HeldLease
-from replidict.node.local_node import LocalNode
 from replidict.node.proposals import result_of
-from replidict.threads import Latch, in_node_thread
+from replidict.node.waiting import Pending, Steps, Waiter, run
+from replidict.threads import in_node_thread
 
 
-class GrantedLease(Unpicklable):
+class BaseLease(Unpicklable):
     """The base class of `Lease` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call lease() there"
 
-    def __init__(self, d: Internals[Any, Any], held: HeldLease) -> None:
-        self._leases, self._held, self._timeout = d._host.node.leases, held, d._timeout
-        self._dict: object = d
+    def __init__(self, core: DictCore[Any, Any], held: HeldLease) -> None:
+        self._node, self._leases, self._held, self._timeout = core.node, core.node.leases, held, core.timeout
+        self._core: object = core
         """A reference that keeps the dict open until the lease is revoked."""
 
     @property
@@ -64,12 +63,19 @@ class GrantedLease(Unpicklable):
         """
         self._leases.check(self._held)
 
+    def _revoke(self, waiter: Waiter) -> Steps[None]:
+        applied = Pending(waiter)
+        self._leases.revoke(self._held, "it was revoked", applied.finish)
+        if not in_node_thread():
+            yield from applied.wait(self._timeout)
+        self._core = None
+
     def __repr__(self) -> str:
         state = "lost" if self.lost.is_set() else f"{self.remaining:.3g} s left"
         return f"<{type(self).__name__} {self.id}, ttl {self.ttl:g} s, {state}>"
 
 
-class Lease(GrantedLease):
+class Lease(BaseLease):
     """A lease. It ends when this process stops renewing it, and the keys attached to it are then deleted.
 
     The node's own thread renews the lease whenever a third of its ttl has passed. The lease ends when `revoke` is
@@ -97,11 +103,7 @@ class Lease(GrantedLease):
             >>> lease.lost.is_set()
             True
         """
-        done = Latch()
-        self._leases.revoke(self._held, "it was revoked", done.set)
-        if not in_node_thread():
-            done.wait(self._timeout)
-        self._dict = None
+        run(self._node, self._revoke)
 
     def __enter__(self) -> Self:
         return self
@@ -110,16 +112,18 @@ class Lease(GrantedLease):
         self.revoke()
 
 
-def lease_steps(
-    node: LocalNode, ttl: float, seconds: float, ring: Callable[[], object]
-) -> Generator[float | None, bool, HeldLease]:
-    """Request a lease, and wait up to `seconds` until it is granted. Threads and coroutines run this generator like
-    `acquire_steps`."""
+def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease]:
+    """Request a lease, and wait up to `seconds` until it is granted."""
+    node = waiter.node
+    if in_node_thread():
+        raise waits_for_itself(NotCommitted, "no lease was requested")
+    yield from waiter.until_loaded(seconds)
     if node.failure is not None:
         raise_copy(node.failure)
-    held, write = node.leases.ask(ttl, ring)
+    answer = Pending(waiter)
+    held, write = node.leases.ask(ttl, answer.finish)
     try:
-        if not (yield seconds):
+        if not (yield from answer.wait(seconds)):
             raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
         result_of(write)
     except BaseException:

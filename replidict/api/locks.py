@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Any
 
-from replidict.api.internals import Internals, Unpicklable
+from replidict.api.core import DictCore, Unpicklable
 from replidict.errors import (
     LockLost,
     LockTimeout,
@@ -18,11 +18,12 @@ from replidict.errors import (
 )
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import Returned, rounded
+from replidict.node.calls import rounded
 from replidict.node.local_node import LocalNode
-from replidict.node.locks import ASKED, HELD, OVER, WAITING, LockRequest, RequestState, Wanted
-from replidict.node.proposals import Write, result_of
-from replidict.threads import Latch, WaitLock, in_node_thread
+from replidict.node.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
+from replidict.node.proposals import result_of
+from replidict.node.waiting import Pending, Steps, Waiter
+from replidict.threads import in_node_thread
 
 # -- held lock --------------------------------------------------------------------------------------------------------
 #
@@ -44,10 +45,9 @@ class Held(Unpicklable):
 
     _instead = "send its `token`, or acquire the lock there"
 
-    def __init__(self, node: LocalNode, request: LockRequest, d: object) -> None:
-        """The dict `d` is kept open until the lock is released."""
-        self._node, self._request = node, request
-        self._dict: object = d
+    def __init__(self, node: LocalNode, request: LockRequest, core: DictCore[Any, Any] | None) -> None:
+        """The reference to `core` keeps the dict open until the lock is released."""
+        self._node, self._request, self._core = node, request, core
         node.locks.release_with(self, request)
 
     @property
@@ -159,19 +159,32 @@ def is_held(held: Held | None) -> bool:
     return True
 
 
-def give_back(held: Held, seconds: float) -> None:
-    """Release a lock. Raises `LockLost` if the lock had already been lost.
-
-    Waits up to `seconds` for the release to be applied. If called in a node's thread, it does not wait.
-    """
-    done = Latch()
-    write = send_release(held, done.set)
+def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
+    """Release a lock, and wait up to `seconds` until the release is applied. A node's thread does not wait. Raises
+    `LockLost` if the lock had already been lost."""
+    locks, request = waiter.node.locks, held._request
+    held._core = None
+    try:
+        locks.check(request)
+    except LockLost:
+        if request.over and not request.lost.is_set():
+            return  # another call has already released it
+        locks.withdraw(request)
+        raise
+    applied = Pending(waiter)
+    write = locks.release(request, applied.finish)
     if write is None or in_node_thread():
         return
-    if done.wait(seconds):
-        check_given_back(held, write)
-    else:
-        held._node.locks.log_unreleased(held._request)
+    if not (yield from applied.wait(seconds)):
+        locks.log_unreleased(request)
+        return
+    try:
+        was_held = result_of(write)
+    except OutcomeUnknown:
+        # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
+        return
+    if was_held is not True and not any(each.result is True for each in request.releases):
+        raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held")
 
 
 def withdraw(held: Held) -> None:
@@ -179,145 +192,41 @@ def withdraw(held: Held) -> None:
     held._node.locks.withdraw(held._request)
 
 
-def send_release(held: Held, done: Callable[[], object]) -> Write | None:
-    """Start releasing a lock, without waiting for the result. `done` is called when the release is applied.
-
-    Returns the write that releases the lock, or None if another call has already released it. Raises `LockLost` if the
-    lock had already been lost.
-    """
-    locks, request = held._node.locks, held._request
-    held._dict = None
-    try:
-        locks.check(request)
-    except LockLost:
-        if request.over and not request.lost.is_set():
-            return None
-        locks.withdraw(request)
-        raise
-    return locks.release(request, done)
-
-
-def check_given_back(held: Held, write: Write) -> None:
-    """Check the result of a release. Raises `LockLost` if the lock was no longer held when the release was applied."""
-    try:
-        was_held = result_of(write)
-    except OutcomeUnknown:
-        # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
-        return
-    if was_held is not True and not any(each.result is True for each in held._request.releases):
-        raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held")
-
-
 # -- lock waiting -----------------------------------------------------------------------------------------------------
 #
 # The functions that request a lock and wait for it.
 
 
-class Wakeup:
-    """Lets a thread wait until another thread wakes it with `ring`, or ends the wait with `end`."""
+def acquire(
+    waiter: Waiter, core: DictCore[Any, Any] | None, spec: LockSpec | JobSpec, seconds: float | None, wait: bool = True
+) -> Steps[Held | None]:
+    """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is
+    False, the request is refused unless it can be granted at once. `core` is kept open while the lock is held.
 
-    def __init__(self) -> None:
-        self._bell = WaitLock()
-        self._bell.acquire()
-        self.over = False
-
-    def ring(self) -> None:
-        """Wake the waiting thread. Thread-safe."""
-        try:
-            self._bell.release()
-        except RuntimeError:
-            pass  # `ring` has already been called
-
-    def wait(self, node: LocalNode, seconds: float | None) -> bool:
-        """Wait until `ring` is called, and return True. Returns False if that takes longer than `seconds`, or if `end`
-        has already been called."""
-        return not self.over and node.wait(self._bell, True, -1 if seconds is None else seconds)
-
-    def end(self) -> None:
-        """Wake the waiting thread. From now on, `wait` returns immediately."""
-        self.over = True
-        self.ring()
-
-
-def obtain(
-    node: LocalNode,
-    d: object,
-    wanted: Wanted,
-    seconds: float | None,
-    *,
-    wait: bool = True,
-    wakeup: Wakeup | None = None,
-) -> Held | None:
-    """Request a lock and wait in this thread until it is granted. This does the same as running `acquire_steps`, but
-    without the generator, which would make each job of a queue cost a twentieth more."""
-    if in_node_thread():
-        raise waits_for_itself(NotCommitted, f"the lock {wanted.name!r} was not requested, and is not held")
-    wakeup = wakeup or Wakeup()
-    deadline = None if seconds is None else node.clock() + seconds
-    while True:
-        request = node.locks.request(wanted, wakeup.ring)
-        try:
-            node.locks.ask(request, wanted, wait)
-            while (state := request.state) is ASKED or state is WAITING:
-                if not wakeup.wait(node, None if deadline is None else max(deadline - node.clock(), 0.0)):
-                    break
-            if state is HELD:
-                return Held(node, request, d)
-            if not _asks_again(request, state):
-                node.locks.withdraw(request)
-                return None
-        except BaseException:
-            node.locks.withdraw(request)
-            raise
-
-
-def _asks_again(request: LockRequest, state: RequestState) -> bool:
-    """Whether a request that was not granted has only lost its lease. It is then repeated with a new lease, and goes to
-    the back of the queue. If the request has failed, raises its error."""
-    if state is OVER and request.error is not None:
-        raise request.error
-    return state is OVER
-
-
-def make_waits(node: LocalNode, waits: Generator[float | None, bool, Returned], wakeup: Wakeup) -> Returned:
-    """Run a generator such as `acquire_steps` in this thread, waiting each time it yields, and return its result."""
-    try:
-        left = next(waits)
-        while True:
-            left = waits.send(wakeup.wait(node, left))
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
-    finally:
-        waits.close()  # withdraws the request if a signal handler has raised an error, such as `KeyboardInterrupt`
-
-
-def acquire_steps(
-    node: LocalNode, d: object, wanted: Wanted, seconds: float | None, wait: bool, ring: Callable[[], object]
-) -> Generator[float | None, bool, Held | None]:
-    """Request a lock and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is False, the
-    request is refused unless the lock is free. The dict `d` is kept open while the lock is held.
-
-    This is a generator, for coroutines and for transactions. Each time it yields, the caller must wait until
-    `ring` is called. The yielded value is the timeout for that wait, in seconds (None: no limit). The caller then sends
-    True if `ring` was called in time, or False if it was not.
-
-    The generator returns a `Held`, or None if the lock was not granted. If the generator ends or is closed before the
-    lock is granted, the request is withdrawn. Raises the error that stopped the node, or `ReplidictError` if the name
-    belongs to another kind of lock.
+    Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
+    error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
     """
+    node = waiter.node
+    if in_node_thread():
+        raise waits_for_itself(NotCommitted, f"the lock {spec.name!r} was not requested, and is not held")
+    if not node.copied:
+        yield from waiter.until_loaded(node.patience)
     deadline = None if seconds is None else node.clock() + seconds
     while True:
-        request = node.locks.request(wanted, ring)
+        request = node.locks.request(spec, waiter.wake)
         try:
-            node.locks.ask(request, wanted, wait)
+            node.locks.ask(request, spec, wait)
             while (state := request.state) is ASKED or state is WAITING:
                 if not (yield None if deadline is None else max(deadline - node.clock(), 0.0)):
                     break
             if state is HELD:
-                return Held(node, request, d)
-            if not _asks_again(request, state):
+                return Held(node, request, core)
+            if state is not OVER:
                 node.locks.withdraw(request)
                 return None
+            if request.error is not None:
+                raise request.error
+            # The request has only lost its lease. Repeat it with a new one, at the back of the queue.
         except BaseException:
             node.locks.withdraw(request)
             raise
@@ -369,13 +278,13 @@ def not_obtained(node: LocalNode, name: str, seconds: float) -> LockTimeout:
 # `Lock` and `Semaphore`: like the classes in `threading`, but for the whole cluster.
 
 
-class OpenLock(Unpicklable):
+class BaseLock(Unpicklable):
     """The base class of `Lock` and `Semaphore`, and of their asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and make one of the same name"
 
-    def __init__(self, d: Internals[Any, Any], wanted: Wanted) -> None:
-        self._dict, self._timeout, self._wanted = d, d._timeout, wanted
+    def __init__(self, core: DictCore[Any, Any], spec: LockSpec) -> None:
+        self._core, self._spec = core, spec
         self._permits = HeldPermits()
 
     _owner = staticmethod(threading.get_ident)
@@ -384,7 +293,7 @@ class OpenLock(Unpicklable):
     @property
     def name(self) -> str:
         """The name of the lock or semaphore in the cluster."""
-        return self._wanted.name
+        return self._spec.name
 
     @property
     def held(self) -> Held | None:
@@ -403,41 +312,44 @@ class OpenLock(Unpicklable):
         Raises:
             ClosedError, StorageError: The node has stopped.
         """
-        return len(self._dict._host.node.lock_infos(self.name)) >= max(self._wanted.permits, 1)
+        return len(self._core.node.lock_infos(self.name)) >= max(self._spec.permits, 1)
 
-
-class BlockingLock(OpenLock):
-    """The base class of `Lock` and `Semaphore`."""
-
-    def _acquire(self, blocking: bool, timeout: float | None) -> Held | None:
-        wait, seconds = waiting_for(blocking, timeout, self._timeout)
-        held = obtain(self._dict._host.node, self._dict, self._wanted, seconds, wait=wait)
+    def _acquire(self, waiter: Waiter, blocking: bool, timeout: float | None) -> Steps[Held | None]:
+        wait, seconds = waiting_for(blocking, timeout, self._core.timeout)
+        held = yield from acquire(waiter, self._core, self._spec, seconds, wait)
         if held is not None:
             self._permits.add(self._owner(), held)
         return held
 
-    def _release(self, n: int) -> None:
+    def _enter(self, waiter: Waiter) -> Steps[Held]:
+        held = yield from self._acquire(waiter, True, self._core.timeout)
+        if held is None:
+            raise not_obtained(self._core.node, self.name, self._core.timeout)
+        return held
+
+    def _release(self, waiter: Waiter, n: int) -> Steps[None]:
         permits = self._permits.take(self._owner(), n)
         if not permits:
             raise not_held(self.name, self._permits, n)
         lost = None
         for held in permits:
             try:
-                give_back(held, self._timeout)
+                yield from release(waiter, held, self._core.timeout)
             except LockLost as error:
                 lost = error
         if lost is not None:
             raise lost
 
+
+class BlockingLock(BaseLock):
+    """The base class of `Lock` and `Semaphore`."""
+
     def __enter__(self) -> Held:
-        held = self._acquire(True, self._timeout)
-        if held is None:
-            raise not_obtained(self._dict._host.node, self.name, self._timeout)
-        return held
+        return self._core.run(self._enter)
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         try:
-            self._release(1)
+            self._core.run(self._release, 1)
         except (ReplidictError, RuntimeError):
             if kind is None:
                 raise
@@ -482,7 +394,7 @@ class Lock(BlockingLock):
             False
             >>> lock.release()
         """
-        return self._acquire(blocking, timeout) is not None
+        return self._core.run(self._acquire, blocking, timeout) is not None
 
     def release(self) -> None:
         """Release the lock. Waits until the release is applied, up to the dict's timeout.
@@ -494,7 +406,7 @@ class Lock(BlockingLock):
             RuntimeError: The lock is not held.
             LockLost: The lock was lost before this call. It can be acquired again.
         """
-        self._release(1)
+        self._core.run(self._release, 1)
 
     def __repr__(self) -> str:
         held = self.held
@@ -536,7 +448,7 @@ class Semaphore(BlockingLock):
             (True, True)
             >>> semaphore.release(2)
         """
-        return self._acquire(blocking, timeout) is not None
+        return self._core.run(self._acquire, blocking, timeout) is not None
 
     def release(self, n: int = 1) -> None:
         """Release permits, beginning with those that this thread acquired.
@@ -553,10 +465,10 @@ class Semaphore(BlockingLock):
             raise TypeError(f"n={brief(n)}: must be a number of permits")
         if n < 1:
             raise ValueError("n must be one or more")
-        self._release(int(n))
+        self._core.run(self._release, int(n))
 
     def __repr__(self) -> str:
-        held = f"{len(self._permits)} of {self._wanted.permits} permits held here"
+        held = f"{len(self._permits)} of {self._spec.permits} permits held here"
         return f"<replidict.Semaphore object {self.name!r}, {held}, at {id(self):#x}>"
 
 
@@ -565,15 +477,15 @@ class Semaphore(BlockingLock):
 # Validation of the arguments of `lock` and `semaphore`.
 
 
-def wanted_lock(name: str, ttl: float, shared: bool, info: str) -> Wanted:
+def lock_spec(name: str, ttl: float, shared: bool, info: str) -> LockSpec:
     """Validate the arguments of `ReplicatedDict.lock`. Raises `ValueError` if one of them is invalid."""
     if not isinstance(shared, bool):
         raise ValueError(f"shared={brief(shared)}: must be True or False")
-    return Wanted(text_of(name, "name", 1), ttl_of(ttl), shared, EXCLUSIVE, text_of(info, "info", 0))
+    return LockSpec(text_of(name, "name", 1), ttl_of(ttl), shared, EXCLUSIVE, text_of(info, "info", 0))
 
 
-def wanted_permit(name: str, permits: int, ttl: float, info: str) -> Wanted:
+def permit_spec(name: str, permits: int, ttl: float, info: str) -> LockSpec:
     """Validate the arguments of `ReplicatedDict.semaphore`. Raises `ValueError` if one of them is invalid."""
     if isinstance(permits, bool) or not isinstance(permits, int) or not 0 < permits < 2**31:
         raise ValueError(f"permits={brief(permits)}: must be a positive number")
-    return Wanted(text_of(name, "name", 1), ttl_of(ttl), False, int(permits), text_of(info, "info", 0))
+    return LockSpec(text_of(name, "name", 1), ttl_of(ttl), False, int(permits), text_of(info, "info", 0))

@@ -1,4 +1,4 @@
-"""`Queue`, a job queue for several processes, and `ReplicatedDict.queue`, which creates it."""
+"""`Queue`, a job queue for several processes, and `Job`, which a worker takes from it."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import threading
 from queue import Empty
 from typing import Any, Generic, Self
 
-from replidict.api.internals import Internals, Unpicklable, V
-from replidict.api.locks import Held, check_flag, obtain, withdraw
-from replidict.api.streams import adopting, entries_of, prefix_of
-from replidict.api.transaction import Transaction, finishing
+from replidict.api.core import DictCore, HasCore, Unpicklable, V
+from replidict.api.locks import Held, acquire, check_flag, withdraw
+from replidict.api.streams import adopting, entries_of
+from replidict.api.transaction import Transaction, TransactionState
 from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import value_of
-from replidict.node.arguments import encoded_value, seconds_of, ttl_of
-from replidict.node.calls import Prepared, Steps, rounded, write
+from replidict.node.arguments import seconds_of, text_of, ttl_of
+from replidict.node.calls import Prepared, rounded
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
-from replidict.node.locks import JOB, JobRequest, Wanted
+from replidict.node.locks import JobRequest, JobSpec
+from replidict.node.waiting import Steps, Waiter
 
 PRIORITY_MAX = 2**31
 """Priorities are strictly between `-PRIORITY_MAX` and `PRIORITY_MAX`."""
@@ -27,14 +27,14 @@ PRIORITY_MAX = 2**31
 FINISHED, GIVEN_BACK, LOST = "finished", "given back", "lost to another worker"
 
 
-class TakenJob(Unpicklable, Generic[V]):
+class BaseJob(Unpicklable, Generic[V]):
     """The base class of `Job` and of its asyncio counterpart."""
 
     _instead = "take a job there, with share=True, from a queue of the same prefix"
 
-    def __init__(self, d: Internals[Any, V], held: Held) -> None:
+    def __init__(self, core: DictCore[Any, V], held: Held) -> None:
         """Raises `DecodingError` if this machine can't decode the value. The job is then given back."""
-        self._dict, self._held = d, held
+        self._core, self._held = core, held
         request = held._request
         assert isinstance(request, JobRequest) and request.job is not None
         self._request, self._job = request, request.job
@@ -44,10 +44,10 @@ class TakenJob(Unpicklable, Generic[V]):
         self._sent = ""
         """`FINISHED` or `GIVEN_BACK` if such a command was sent and its outcome is unknown, otherwise an empty str. If
         both were sent, `GIVEN_BACK` takes precedence, so that `done` never falsely reports success."""
-        self._transaction: Transaction[Any, Any] | None = None
+        self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
-            self._value: V = value_of(d._decode, self._job.key, self._job.item.value)
+            self._value: V = core.codec.decode(self._job.key, self._job.item.value)
         except BaseException:
             withdraw(held)
             raise
@@ -77,15 +77,16 @@ class TakenJob(Unpicklable, Generic[V]):
         """Whether this process still has the job, as far as it knows."""
         if self._ended or self._request.over:
             return False
-        held = self._held._node.machine.coordination.queues.held
+        held = self._core.node.machine.coordination.queues.held
         return not self._request.finishing or self._request.number in held
 
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
         if not isinstance(t, Transaction):
             raise TypeError(f"{brief(t)} is not a transaction: use `with d.transaction() as t: ... job.done(t)`")
         self._check()
-        finishing(t, self._held._node, cmd.FinishJob(self._job.item.key, self._request.number))
-        self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, t
+        state = t._state
+        state.finish_job(self._core.node, cmd.FinishJob(self._job.item.key, self._request.number))
+        self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
 
     def _leave(self, failed: bool) -> bool:
         """Called at the end of the `with` block. If the block has raised an error, `failed` is True, and the job is
@@ -100,8 +101,8 @@ class TakenJob(Unpicklable, Generic[V]):
         if self._sent == GIVEN_BACK and self._transaction is None:
             failed = True  # `give_back` was called, so don't remove the job, whatever that call's outcome
         t = self._transaction
-        if t is not None and not t._over and not failed:
-            t._afterwards.append(lambda: self._leave(failed=False))
+        if t is not None and not t.over and not failed:
+            t.afterwards.append(lambda: self._leave(failed=False))
         elif failed or (t is not None and self._open):
             if self._open:
                 self._ended = GIVEN_BACK
@@ -111,33 +112,38 @@ class TakenJob(Unpicklable, Generic[V]):
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
         try:
-            self._held._node.locks.check(self._request)
+            self._core.node.locks.check(self._request)
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 
-    def _before_ending(self, how: str) -> str | None:
-        """Prepare to finish the job or give it back. `how` says which: `FINISHED` or `GIVEN_BACK`. Returns None if that
-        has already been done. Otherwise, the caller must send the command and pass this result to `_after_ending`.
+    def _finish(self, waiter: Waiter) -> Steps[None]:
+        return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
+
+    def _give_back(self, waiter: Waiter, delay: float) -> Steps[None]:
+        rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
+        return self._end(waiter, cmd.GiveBackJob(self._request.number, rest_ms), GIVEN_BACK)
+
+    def _end(self, waiter: Waiter, operation: cmd.Operation, how: str) -> Steps[None]:
+        """Finish the job or give it back, unless that has already been done. `how` is `FINISHED` or `GIVEN_BACK`.
 
         Raises `LeaseLost` if the job was lost, or on an attempt to finish a job that was given back, or vice versa.
         """
         if self._ended or not (self._open or self.lost.is_set()):
             self._check_ended(how)
-            return None
+            return
         self._check()
-        sent = self._sent
+        node, request, sent = self._core.node, self._request, self._sent
         self._sent = sent if sent == GIVEN_BACK else how
-        self._request.finishing = True  # keeps the node from reporting the job as lost when it ends
-        return sent
-
-    def _after_ending(self, how: str, sent: str, answer: cmd.Result | NotCommitted) -> None:
-        """Handle the command's result or error. `sent` is what `_before_ending` returned."""
-        node, request = self._held._node, self._request
-        if isinstance(answer, bool):
-            self._ended = how
-        elif isinstance(answer, NotCommitted) and not isinstance(answer, LeaseLost):
+        request.finishing = True  # keeps the node from reporting the job as lost when it ends
+        try:
+            result = yield from waiter.write(Prepared(operation, 64), self._core.timeout)
+        except LeaseLost:
+            result = None
+        except NotCommitted:
             self._sent, request.finishing = sent, bool(sent)
-            raise answer
+            raise
+        if isinstance(result, bool):
+            self._ended = how
         elif sent and request.lease.id in node.machine.coordination.leases.open:
             self._ended = sent  # an earlier command with an unknown outcome was applied after all
         else:
@@ -151,15 +157,12 @@ class TakenJob(Unpicklable, Generic[V]):
         if ended != how:
             raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now") from None
 
-    def _giving_back(self, delay: float) -> cmd.GiveBackJob:
-        return cmd.GiveBackJob(self._request.number, milliseconds(seconds_of(delay, "delay")) if delay else 0)
-
     def __repr__(self) -> str:
         state = ", lost" if self.lost.is_set() else "" if self._open else ", over"
         return f"<{type(self).__name__} {self.number} of {self._held.name!r}, attempt {self.attempts}{state}>"
 
 
-class Job(TakenJob[V]):
+class Job(BaseJob[V]):
     """A job that this process has taken from a queue with `Queue.get`.
 
     At the end of its `with` block, the job is removed. If the block raises an error, or the process dies, the job is
@@ -209,7 +212,7 @@ class Job(TakenJob[V]):
             ['small/cat.jpg']
         """
         if t is None:
-            self._end(cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
+            self._core.run(self._finish)
         else:
             self._finish_with(t)
 
@@ -223,16 +226,7 @@ class Job(TakenJob[V]):
             ValueError: `delay` is not a number of seconds.
             LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
         """
-        self._end(self._giving_back(delay), GIVEN_BACK)
-
-    def _end(self, operation: cmd.Operation, how: str) -> None:
-        if (sent := self._before_ending(how)) is not None:
-            try:
-                result = write(self._held._node, operation, 64, self._dict._timeout)
-            except NotCommitted as error:
-                self._after_ending(how, sent, error)
-            else:
-                self._after_ending(how, sent, result)
+        self._core.run(self._give_back, delay)
 
     def __enter__(self) -> Self:
         return self
@@ -249,19 +243,20 @@ class Job(TakenJob[V]):
 # -- queues -----------------------------------------------------------------------------------------------------------
 
 
-class OpenQueue(Unpicklable, Generic[V]):
+class BaseQueue(Unpicklable, Generic[V]):
     """The base class of `Queue` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call queue() there"
 
-    def __init__(self, d: Internals[Any, V], prefix: str, ttl: float) -> None:
+    def __init__(self, d: HasCore[V], prefix: str, ttl: float) -> None:
         """Raises `ValueError` for invalid arguments."""
-        self._dict, self._prefix = d, prefix_of(d, prefix)
-        self._wanted = Wanted(self._prefix, ttl_of(ttl), False, JOB, "")
+        core = d._core
+        self._core, self._prefix = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
+        self._spec = JobSpec(self._prefix, ttl_of(ttl))
 
     def __len__(self) -> int:
         """Return how many jobs the queue has according to this node's copy, including jobs in progress."""
-        node = self._dict._host.node
+        node = self._core.node
         node.await_copy()
         queues = node.machine.coordination.queues
         return queues.count(self._prefix) if self._prefix in queues.series else len(entries_of(node, self._prefix))
@@ -270,24 +265,36 @@ class OpenQueue(Unpicklable, Generic[V]):
         """A queue is always true, even if it is empty."""
         return True
 
-    def _putting(self, value: V, priority: int, delay: float, seconds: float) -> Steps[int]:
+    def _put(self, waiter: Waiter, value: V, priority: int, delay: float, timeout: float | None) -> Steps[int]:
+        seconds = self._core.seconds(timeout)
         if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
             raise ValueError(
                 f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
             )
         rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
-        d = self._dict
-        data = encoded_value(value, d._codec, d._options)
-        yield from adopting(d._host.node, self._prefix, True, seconds)
-        number = yield Prepared(cmd.PutJob(self._prefix, data, int(priority), rest_ms), len(data) + 64), seconds
+        data = self._core.codec.encode(value)
+        yield from adopting(waiter, self._prefix, True, seconds)
+        put = Prepared(cmd.PutJob(self._prefix, data, int(priority), rest_ms), len(data) + 64)
+        number = yield from waiter.write(put, seconds)
         assert isinstance(number, int)
         return number
+
+    def _take(self, waiter: Waiter, block: bool, timeout: float | None) -> Steps[Held]:
+        core = self._core
+        wait, seconds = wait_arguments(block, timeout, core.timeout)
+        if self._prefix not in core.node.machine.coordination.queues.series:
+            within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
+            yield from adopting(waiter, self._prefix, True, within)
+        held = yield from acquire(waiter, core, self._spec, seconds, wait)
+        if held is None:
+            raise nothing_taken(core.node, self._prefix, seconds)
+        return held
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._prefix!r}>"
 
 
-class Queue(OpenQueue[V]):
+class Queue(BaseQueue[V]):
     """A queue of jobs for several processes of the cluster, with `put` and `get` as in `queue.Queue`.
 
     Each job is stored under an ordinary key: the prefix, followed by the job's number, padded with zeros to
@@ -320,7 +327,7 @@ class Queue(OpenQueue[V]):
             ...     print(job.value)
             new password
         """
-        return self._dict._run(self._putting(value, priority, delay, self._dict._seconds(timeout)))
+        return self._core.run(self._put, value, priority, delay, timeout)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
         """Take the next available job, or wait for one if there is none.
@@ -346,15 +353,7 @@ class Queue(OpenQueue[V]):
             Traceback (most recent call last):
             _queue.Empty
         """
-        d, node = self._dict, self._dict._host.node
-        wait, seconds = wait_arguments(block, timeout, d._timeout)
-        if self._prefix not in node.machine.coordination.queues.series:  # `adopting` checks that, too, but more slowly
-            within = d._timeout if seconds is None else min(seconds + 1.0, d._timeout)
-            d._run(adopting(node, self._prefix, True, within))
-        held = obtain(node, d, self._wanted, seconds, wait=wait)
-        if held is None:
-            raise nothing_taken(node, self._prefix, seconds)
-        return Job(d, held)
+        return Job(self._core, self._core.run(self._take, block, timeout))
 
 
 def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:

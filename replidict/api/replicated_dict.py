@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import weakref
 from collections.abc import (
     Callable,
     Hashable,
@@ -18,48 +17,43 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import asdict
 from decimal import Decimal
-from pathlib import Path
 from typing import (
     TYPE_CHECKING,
     Any,
+    Generic,
     NoReturn,
     Self,
     TypeVar,
-    Unpack,
     overload,
 )
 
 from typing_extensions import override
 
-from replidict.api.internals import ABSENT, D, Internals, K, V
+from replidict.api.core import ABSENT, D, DictCore, K, V, warn_of_attribute
 from replidict.api.leadership import Leadership
-from replidict.api.leases import Lease, lease_steps
+from replidict.api.leases import BaseLease, Lease, request_lease
 from replidict.api.locks import (
     Held,
     Lock,
     Semaphore,
-    Wakeup,
-    make_waits,
-    wanted_lock,
-    wanted_permit,
+    lock_spec,
+    permit_spec,
 )
 from replidict.api.queues import Queue
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
-from replidict.api.transaction import Transaction, check_page, committing, conflict
-from replidict.api.views import Items, Keys, ReadOptions, Values, Versioned, contents
+from replidict.api.transaction import Transaction, check_page, conflict
+from replidict.api.views import Items, Keys, Values, Versioned, contents
 from replidict.api.watch import ANY, Watch
-from replidict.api.write_options import SubmitOptions, WriteOptions, checked, fence_of, modifiers_of, with_options
+from replidict.api.write_options import fence_of, modifiers_of
 from replidict.errors import (
-    NotCommitted,
     ReadTimeout,
     ReplidictError,
     TransactionConflict,
     brief,
     raise_copy,
-    waits_for_itself,
 )
-from replidict.machine.codec import DEFAULT_CODEC, Codec, quick_decoder, value_of
+from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
 from replidict.node.arguments import (
     HAND_OVER,
@@ -70,37 +64,36 @@ from replidict.node.arguments import (
     founders_of,
     listening_at,
     member_to_join,
+    number_of,
     seconds_of,
     text_of,
     ttl_of,
     warn_of_address,
     warn_of_options,
-    warn_of_pattern,
 )
 from replidict.node.backups import Backup
-from replidict.node.calls import Returned, make_current, make_recent, write
-from replidict.node.key_ranges import SubMap, pairs_in_order, with_deadline
-from replidict.node.operations import Operations, SubOperations
+from replidict.node.key_ranges import with_deadline
+from replidict.node.keyspace import warn_of_pattern
+from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.options import NO_NETWORK, Options
+from replidict.paths import expand_home
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import TLS, Strings, member_of
 from replidict.server.node_process import locked, opener, taken_over
-from replidict.server.open_node import OpenNode
 from replidict.server.shared_node import SharedNode
 from replidict.status import LockInfo, Member, Status
 from replidict.storage.directory import absolute
 from replidict.storage.snapshot import restore
-from replidict.threads import in_node_thread
 
 if TYPE_CHECKING:
     from replidict.aio.async_dict import AsyncDict
-    from replidict.api.internals import Pairs
+    from replidict.api.core import Pairs
 
 K2 = TypeVar("K2", bound=Hashable)
 
 
-class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
+class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     """A dict that Raft replicates to every node of a cluster. Each node stores it on disk.
 
     Opening a `ReplicatedDict` starts a node in this process or, with `share=True`, in a separate process. Writes return
@@ -127,6 +120,8 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         join: The address of a member of a running cluster, which this new node joins as a learner.
         voter: Whether a node that joins becomes a voter once its log has caught up. If False, it remains a learner (a
             read replica).
+        leader_priority: Among healthy voters, one with the highest priority leads. A node with priority 0 votes, but
+            leads only until it can hand over.
         timeout: The default timeout of all calls, in seconds. With `join`, it also limits how long the constructor
             waits.
         tls: Certificates that protect the connections.
@@ -168,6 +163,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         peers: Strings = (),
         join: str | None = None,
         voter: bool = True,
+        leader_priority: int = 1,
         timeout: float = 10.0,
         tls: TLS | None = None,
         secret: str | bytes | None = None,
@@ -193,10 +189,11 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             insecure,
             options,
             codec is not DEFAULT_CODEC,
+            leader_priority=number_of(leader_priority, "leader_priority", "a whole number, 0 or higher", below=2**62),
         )
         open_node = opener(settings, codec)
         host = SharedNode(path, settings, codec, options, seconds) if share else open_node(self._locked(path))
-        self._keep(host, codec, options, seconds)
+        self._use(DictCore.owning(host, codec, options, seconds))
 
     @classmethod
     def attach(
@@ -235,25 +232,23 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         check_kinds(options, codec, None, True)
         seconds = seconds_of(timeout, "timeout")
         d = cls.__new__(cls)
-        d._keep(SharedNode(path, None, codec, options, seconds), codec, options, seconds)
+        d._use(DictCore.owning(SharedNode(path, None, codec, options, seconds), codec, options, seconds))
         return d
 
-    def _keep(self, host: OpenNode | SharedNode, codec: Codec, options: Options, seconds: float) -> None:
-        """Use an open node, and close it when this dict is garbage-collected."""
-        self._use(host, codec, options, seconds)
-        # When the interpreter exits, `open_node` and `shared_node` close all nodes that are still open.
-        weakref.finalize(self, host.close_unreferenced).atexit = False
+    def _use(self, core: DictCore[K, V]) -> None:
+        self._core, self._host = core, core.host
+        # Plain reads are so fast that each attribute lookup counts.
+        self._machine, self._decode, self._decode_quickly = (
+            core.keyspace.map,
+            core.codec.decode,
+            core.codec.decode_quickly,
+        )
 
-    def _use(self, host: OpenNode | SharedNode, codec: Codec, options: Options, seconds: float) -> None:
-        """Set the attributes of this dict. Unlike `_keep`, this does not arrange for the node to be closed."""
-        self._timeout = seconds
-        self._options = options
-        self._codec = codec
-        self._decode, self._decode_quickly = codec.decode, quick_decoder(codec)
-        self._host = host
-        self._machine = host.bare_node.machine
-        host.bare_node.patience = seconds
-        self._operations = Operations[K, V](host.bare_node, codec, options)
+    if not TYPE_CHECKING:  # otherwise type checkers would accept every attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            warn_of_attribute(self, name)
+            super().__setattr__(name, value)
 
     def sub(self, prefix: str) -> SubDict[V]:
         """Return a dict that contains only the keys that begin with `prefix`.
@@ -284,7 +279,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         """
         if not isinstance(prefix, str) or not prefix:
             raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
-        return SubDict(self, prefix)
+        return SubDict(self._core.sub(prefix))
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -303,13 +298,23 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             raise KeyError(key)
         try:
             return self._decode_quickly(item.value)  # type: ignore[no-any-return]
-        except Exception:  # noqa: BLE001 -- `value_of` tries again, and names the key in its error
-            return value_of(self._decode, key, item.value)  # type: ignore[no-any-return]
+        except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
+            return self._decode(key, item.value)  # type: ignore[no-any-return]
 
     @overload
-    def get(self, key: K, /, **options: Unpack[ReadOptions]) -> V | None: ...
+    def get(
+        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
+    ) -> V | None: ...
     @overload
-    def get(self, key: K, default: V | D, **options: Unpack[ReadOptions]) -> V | D: ...
+    def get(
+        self,
+        key: K,
+        default: V | D,
+        *,
+        linearizable: bool = ...,
+        max_staleness: float | None = ...,
+        timeout: float | None = ...,
+    ) -> V | D: ...
     @override
     def get(
         self,
@@ -357,8 +362,8 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             return default
         try:
             return self._decode_quickly(item.value)
-        except Exception:  # noqa: BLE001 -- `value_of` tries again, and names the key in its error
-            return value_of(self._decode, key, item.value)
+        except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
+            return self._decode(key, item.value)
 
     def versioned(self, key: K, *, linearizable: bool = False, timeout: float | None = None) -> Versioned[V] | None:
         """Read a value, the revision at which it was written, and the time until the key expires, as one atomic read.
@@ -390,19 +395,14 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         item, ttl = self._with_ttl(key)
         if item is None:
             return None
-        found = Versioned(value_of(self._decode, key, item.value), item.revision)
+        found = Versioned(self._decode(key, item.value), item.revision)
         if ttl is not None:
             found.ttl = ttl
         return found
 
     def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
-        seconds = self._seconds(timeout)  # raises `ValueError` for an invalid timeout, even if nothing has to wait
-        if linearizable:
-            make_current(self._host.bare_node, seconds)
-        elif max_staleness is not None:
-            make_recent(self._host.bare_node, seconds_of(max_staleness, "max_staleness"), seconds)
-        elif timeout is not None:
-            self._host.bare_node.await_copy(seconds)
+        if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
+            self._core.run(wait)
 
     def snapshot(self) -> dict[K, V]:
         """Return a consistent snapshot of this node's copy, as a plain dict in insertion order.
@@ -420,7 +420,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.snapshot() == d.copy() == {"a": 1, "b": 2}
             True
         """
-        return {key: value_of(self._decode, key, item.value) for key, item in self._machine.copy().items()}  # type: ignore[misc]
+        return {key: self._decode(key, item.value) for key, item in self._machine.copy().items()}  # type: ignore[misc]
 
     def scan(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
@@ -455,9 +455,10 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             [('user/3', 'carol')]
         """
         check_page(prefix, after, limit)
-        warn_of_pattern(self._host.node.machine, ..., prefix)
-        _, pairs = pairs_in_order(self._host.node.machine, prefix, after, limit, reverse, self._prefix)
-        return [(key, value_of(self._decode, key, item.value)) for key, item in pairs]
+        self._core.await_loaded()
+        keyspace, decode = self._core.keyspace, self._decode
+        warn_of_pattern(keyspace, ..., prefix)
+        return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -504,8 +505,16 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
-    @with_options(WriteOptions)
-    def set(self, key: K, value: V, **options: Unpack[WriteOptions]) -> int:
+    def set(
+        self,
+        key: K,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store a value.
 
         Args:
@@ -538,12 +547,13 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.set("session/7", {"user": "alice"}, ttl=60)
             2
         """
-        modifiers, seconds = checked(self, options)
-        operation, size = self._operations.put(key, value, modifiers)
-        return write(self._host.bare_node, operation, size, seconds)  # type: ignore[return-value]
+        core = self._core
+        prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
+        return core.run(Waiter.write, prepared, core.seconds(timeout))  # type: ignore[return-value]
 
-    @with_options(SubmitOptions)
-    def submit(self, key: K, value: V, **options: Unpack[SubmitOptions]) -> Future[int]:
+    def submit(
+        self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None, fence: Held | None = None
+    ) -> Future[int]:
         """Store a value without waiting, so that one thread can have many writes in flight.
 
         The writes of one thread are applied in the order of its calls. `Future.cancel` has no effect. The futures'
@@ -570,11 +580,20 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> [future.result() for future in futures]
             [1, 2, 3]
         """
-        operation, size = self._operations.put(key, value, modifiers_of(self, options, SubmitOptions))
-        return self._host.futures.submit(operation, size, self._timeout, self)
+        core = self._core
+        prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
+        return core.host.futures.submit(prepared.operation, prepared.size, core.timeout, core)
 
-    @with_options(WriteOptions)
-    def add(self, key: K, value: V, **options: Unpack[WriteOptions]) -> bool:
+    def add(
+        self,
+        key: K,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the key is absent.
 
         Args:
@@ -596,10 +615,20 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.add("owner", "node 1"), d.add("owner", "node 2")
             (True, False)
         """
-        return self._run(self._operations.add(key, value, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return self._core.run(self._core.operations.add, key, value, modifiers, self._core.seconds(timeout))
 
-    @with_options(WriteOptions)
-    def compare_and_set(self, key: K, expected: V, value: V, **options: Unpack[WriteOptions]) -> bool:
+    def compare_and_set(
+        self,
+        key: K,
+        expected: V,
+        value: V,
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the current value equals `expected`.
 
         Use this method to update a value that other callers may change at the same time: read the value, compute the
@@ -628,10 +657,22 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.compare_and_set("state", "new", "done"), d.compare_and_set("state", "new", "failed")
             (True, False)
         """
-        return self._run(self._operations.compare_and_set(key, expected, value, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return self._core.run(
+            self._core.operations.compare_and_set, key, expected, value, modifiers, self._core.seconds(timeout)
+        )
 
-    @with_options(WriteOptions)
-    def replace(self, key: K, value: V, *, revision: int, **options: Unpack[WriteOptions]) -> bool:
+    def replace(
+        self,
+        key: K,
+        value: V,
+        *,
+        revision: int,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Store a value only if the current value was written at `revision`.
 
         Args:
@@ -658,7 +699,10 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.replace("config", {}, revision=revision)  # it has been written since
             False
         """
-        return self._run(self._operations.replace(key, value, revision, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return self._core.run(
+            self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
+        )
 
     def increment(
         self,
@@ -699,7 +743,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.increment("requests of alice", ttl=60)  # the count starts again a minute after the first request
             1
         """
-        return self._run(self._operations.increment(key, by, default, self._seconds(timeout), ttl))
+        return self._core.run(self._core.operations.increment, key, by, default, self._core.seconds(timeout), ttl)
 
     # -- the methods of `dict` -------------------------------------------------------------------------------------
 
@@ -721,7 +765,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.delete("missing")
             False
         """
-        return self._run(self._operations.delete(key, self._seconds(timeout)))
+        return self._core.run(self._core.operations.delete, key, self._core.seconds(timeout))
 
     @overload
     def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
@@ -750,7 +794,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ('sweep', None)
         """
         try:
-            return self._run(self._operations.pop(key, self._seconds(timeout)))
+            return self._core.run(self._core.operations.pop, key, self._core.seconds(timeout))
         except KeyError:
             if default is ABSENT:
                 raise
@@ -776,7 +820,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.popitem()
             ('b', 2)
         """
-        return self._run(self._operations.popitem(self._seconds(timeout)))
+        return self._core.run(self._core.operations.popitem, self._core.seconds(timeout))
 
     @overload
     def setdefault(
@@ -805,7 +849,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.setdefault("limit", 10), d.setdefault("limit", 20)
             (10, 10)
         """
-        return self._run(self._operations.setdefault(key, default, self._seconds(timeout)))
+        return self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
 
     @override
     def clear(self, *, timeout: float | None = None) -> None:
@@ -823,7 +867,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> len(d)
             0
         """
-        self._run(self._operations.clear(self._seconds(timeout)))
+        self._core.run(self._core.operations.clear, self._core.seconds(timeout))
 
     @overload
     def update(self, other: Pairs[K, V], /) -> None: ...
@@ -854,10 +898,17 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             {'a': 1, 'b': 2}
         """
         warn_of_options(values)
-        self._run(self._operations.update(other, values, self._timeout))
+        self._core.run(self._core.operations.update, other, values, self._core.timeout)
 
-    @with_options(WriteOptions)
-    def set_many(self, pairs: Pairs[K, V], **options: Unpack[WriteOptions]) -> int:
+    def set_many(
+        self,
+        pairs: Pairs[K, V],
+        *,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Store many values as one command, with the options of `set`. A large command is split, as in `update`.
 
         Args:
@@ -878,7 +929,8 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.set_many({"session/7": "alice", "session/8": "bob"}, ttl=60)
             1
         """
-        return self._run(self._operations.set_many(pairs, *checked(self, options)))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return self._core.run(self._core.operations.set_many, pairs, modifiers, self._core.seconds(timeout))
 
     def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
         """Remove many keys as one command, without reading their values. A large command is split, as in `update`.
@@ -901,7 +953,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.delete_many(["a", "b", "x"]), d.snapshot()
             (2, {'c': 3})
         """
-        return self._run(self._operations.delete_many(keys, self._seconds(timeout)))
+        return self._core.run(self._core.operations.delete_many, keys, self._core.seconds(timeout))
 
     @override
     def __setitem__(self, key: K, value: V) -> None:
@@ -955,12 +1007,12 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
     @property
     def aio(self) -> AsyncDict[K, V]:
         """The asyncio interface of this dict. Each access returns the same object. See `replidict.aio`."""
-        face: AsyncDict[K, V] | None = self.__dict__.get("_aio")
-        if face is None:
+        async_dict: AsyncDict[K, V] | None = self.__dict__.get("_aio")
+        if async_dict is None:
             from replidict.aio.async_dict import AsyncDict
 
-            face = self.__dict__.setdefault("_aio", AsyncDict(self))
-        return face
+            async_dict = self.__dict__.setdefault("_aio", AsyncDict(self))
+        return async_dict
 
     # -- transactions --------------------------------------------------------------------------------------------------
 
@@ -1002,21 +1054,21 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d["alice"], d["bob"], t.revision
             (40, 10, 2)
         """
-        seconds = self._seconds(timeout)
-        fence_of(fence, self._host.node)
+        core = self._core
+        seconds, token = core.seconds(timeout), fence_of(fence, core)
+        core.await_loaded()
         if linearizable:
-            make_current(self._host.node, seconds)
-        t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
-        with Body(t) as body:
-            yield t
+            core.run(Waiter.read_barrier, seconds)
+        with Body(core) as body:
+            yield body.transaction
         if body.error is not None:
             raise conflict(body.changed) from body.error
-        self._run(committing(t, seconds, fence))
+        core.run(body.state.commit, seconds, token)
 
     def transact(
         self,
-        function: Callable[..., Returned],
-        *args: Any,
+        function: Callable[[Transaction[K, V], *Arguments], Returned],
+        *args: *Arguments,
         attempts: int | None = None,
         fence: Held | None = None,
         timeout: float | None = None,
@@ -1063,35 +1115,35 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d["alice"], d["bob"]
             (40, 10)
         """
-        node, wakeup = self._host.node, Wakeup()
-        fence_of(fence, self._host.node)
+        core = self._core
+        waiter, token = ThreadWaiter(core.node), fence_of(fence, core)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
-        with Attempts(node, self._seconds(timeout), attempts, wakeup.ring) as tries:
+        core.await_loaded()
+        with Attempts(waiter, core.seconds(timeout), attempts) as tries:
             current = False  # whether the copy is known to include all writes completed before this call
             while True:
-                t: Transaction[K, V] = Transaction(self._host.node, self._codec, self._options, self._prefix)
-                with Body(t) as body:
+                with Body(core) as body:
                     try:
-                        result = function(t, *args)
+                        result = function(body.transaction, *args)
                         check_has_run(result, "transact", "use `await d.aio.transact(...)`")
                     except Exception:
                         if body.may_be_stale():
-                            make_current(node, tries.seconds())
+                            core.run(Waiter.read_barrier, tries.seconds())
                         raise
                     if not current and body.only_read:
-                        make_current(node, tries.seconds())
+                        self._catch_up(True, None, tries.seconds())
                         current = True
                         body.check()
                 if body.error is None:
                     try:
-                        self._run(committing(t, tries.seconds(), fence, tries.before_commit))
+                        core.run(body.state.commit, tries.seconds(), token, tries.before_commit)
                         return result
                     except TransactionConflict as error:
                         keys = error.keys
                 else:
                     keys = tuple(body.changed)
                 body.error = None  # breaks a reference cycle through the error's traceback
-                make_waits(node, tries.again(keys), wakeup)
+                waiter.run(tries.again(keys))
 
     # -- watches, streams and queues -----------------------------------------------------------------------------------
 
@@ -1145,8 +1197,9 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             snapshot set settings/color red
             changes set settings/size 7
         """
-        warn_of_pattern(self._host.node.machine, key, prefix)
-        return Watch(self, key, prefix, after, snapshot, resync)
+        self._core.await_loaded()
+        warn_of_pattern(self._core.keyspace, key, prefix)
+        return Watch(self._core, key, prefix, after, snapshot, resync)
 
     def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
         """Return the stream with this prefix: a numbered history of values that any node can follow.
@@ -1215,7 +1268,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.expire("session", 60), d.expire("missing", 60)
             (True, False)
         """
-        return self._run(self._operations.expire(key, ttl, self._seconds(timeout)))
+        return self._core.run(self._core.operations.expire, key, ttl, self._core.seconds(timeout))
 
     def ttl(self, key: object) -> float | None:
         """Return the seconds until a key expires, according to this node's copy, or None if the key is permanent.
@@ -1249,7 +1302,8 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
     def _with_ttl(self, key: object) -> tuple[Item | None, float | None]:
         """Return the item of a key and the seconds until the key expires. The item is None if the key is absent. The
         number of seconds is None if the key doesn't expire."""
-        node = self._host.node
+        self._core.await_loaded()
+        node = self._core.node
         item, deadline = with_deadline(node.machine, self._machine.find, key)
         return item, None if deadline is None else max((deadline - node.cluster_clock.now()) / 1000, 0.0)
 
@@ -1274,10 +1328,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> "workers/7" in d
             False
         """
-        seconds, node, wakeup = ttl_of(ttl), self._host.node, Wakeup()
-        if in_node_thread():
-            raise waits_for_itself(NotCommitted, "no lease was requested")
-        return Lease(self, make_waits(node, lease_steps(node, seconds, self._timeout, wakeup.ring), wakeup))
+        return Lease(self._core, self._core.run(request_lease, ttl_of(ttl), self._core.timeout))
 
     # -- locks --------------------------------------------------------------------------------------------------------
 
@@ -1303,7 +1354,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ...     d.set("report", "ready", fence=held)
             1
         """
-        return Lock(self, wanted_lock(name, ttl, shared, info))
+        return Lock(self._core, lock_spec(name, ttl, shared, info))
 
     def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Semaphore:
         """Create a semaphore whose permits are shared by the whole cluster. This does not acquire a permit.
@@ -1325,7 +1376,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ...     held.name
             'downloads'
         """
-        return Semaphore(self, wanted_permit(name, permits, ttl, info))
+        return Semaphore(self._core, permit_spec(name, permits, ttl, info))
 
     def locks(self) -> tuple[LockInfo, ...]:
         """Return the holders of all locks and permits, sorted by name and token, according to this node's copy.
@@ -1340,7 +1391,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ...     [(each.name, each.info) for each in d.locks()]
             [('report', 'nightly')]
         """
-        return self._host.node.lock_infos()
+        return self._core.node.lock_infos()
 
     def break_lock(self, name: str, *, token: int) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
@@ -1364,7 +1415,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.break_lock("report", token=lock.held.token), d.locks()
             (True, ())
         """
-        return self._run(self._operations.break_lock(name, token, self._timeout))
+        return self._core.run(self._core.operations.break_lock, name, token, self._core.timeout)
 
     # -- leaders ------------------------------------------------------------------------------------------------------
 
@@ -1403,9 +1454,11 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         """
         check_plain(work, "run_as_leader", "use `d.aio.run_as_leader(...)`")
         check_takes(work, "run_as_leader", "held")
-        if self._host.node.failure is not None:
-            raise_copy(self._host.node.failure)
-        return Leadership(self, wanted_lock(name, ttl, False, info), work)
+        if self._core.node.failure is not None:
+            raise_copy(self._core.node.failure)
+        spec = lock_spec(name, ttl, False, info)
+        self._core.await_loaded()
+        return Leadership(self._core, spec, work)
 
     def leader(self, name: str) -> LockInfo | None:
         """Return the leader of `name` according to this node's copy, or None if there is none.
@@ -1421,7 +1474,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             >>> d.leader("scheduler") is None
             True
         """
-        return next(iter(self._host.node.lock_infos(text_of(name, "name", 1))), None)
+        return next(iter(self._core.node.lock_infos(text_of(name, "name", 1))), None)
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
@@ -1440,12 +1493,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         Example:
             >>> d.barrier()
         """
-        seconds, node = self._seconds(timeout), self._host.bare_node
-        if not node.copied:
-            deadline = node.clock() + seconds
-            node.await_copy(seconds)
-            seconds = max(deadline - node.clock(), 0.0)
-        make_current(self._host.node, seconds, applied=True)
+        self._core.run(Waiter.read_barrier, self._core.seconds(timeout), True)
 
     def wait_ready(self, timeout: float | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date.
@@ -1479,7 +1527,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
         Each atomic change increments the revision by one, however many keys it affects. After a `restore` or a
         `replidict recover`, the revision jumps to a number far above all earlier ones.
         """
-        node = self._host.node
+        node = self._core.node
         if not node.copied:
             node.await_copy()
         return node.machine.shown_revision
@@ -1555,7 +1603,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ValueError: An argument is invalid.
             ClosedError, StorageError: The node has stopped.
         """
-        self._host.cluster.change(AddMember(member_of(address), voter), self._seconds(timeout))
+        self._host.cluster.change(AddMember(member_of(address), voter), self._core.seconds(timeout))
 
     def remove_peer(self, address: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Remove a member, which may be this node (Raft thesis, 4.1). Works on any node.
@@ -1586,7 +1634,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ['127.0.0.1:7001', '127.0.0.1:7002']
             ['127.0.0.1:7001']
         """
-        self._host.cluster.change(RemoveMember(member_of(address), force), self._seconds(timeout))
+        self._host.cluster.change(RemoveMember(member_of(address), force), self._core.seconds(timeout))
 
     def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> None:
         """Transfer leadership to another voter (Raft thesis, 3.10). Works on any node.
@@ -1608,7 +1656,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ...     second.status().role
             'leader'
         """
-        self._host.cluster.hand_over(None if to is None else member_of(to), self._seconds(timeout))
+        self._host.cluster.hand_over(None if to is None else member_of(to), self._core.seconds(timeout))
 
     # -- backups ----------------------------------------------------------------------------------------------------
 
@@ -1639,7 +1687,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             ...     restored["a"]
             1
         """
-        if (failure := self._host.bare_node.failure) is not None:
+        if (failure := self._core.node.failure) is not None:
             raise_copy(failure)
         return self._host.backups.make(path)
 
@@ -1658,7 +1706,7 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
             StorageError: The backup is damaged, or `path` already contains a node; nothing was changed.
             ValueError: `address` is invalid, or `path` is empty.
         """
-        restore(Path(backup).absolute(), absolute(path), NO_NETWORK if address is None else member_of(address))
+        restore(expand_home(backup).absolute(), absolute(path), NO_NETWORK if address is None else member_of(address))
 
     # -- closing ----------------------------------------------------------------------------------------------------
 
@@ -1693,32 +1741,30 @@ class ReplicatedDict(Internals[K, V], MutableMapping[K, V], Reversible[K]):
     @override
     def __repr__(self) -> str:
         host = self._host
-        if not host.bare_node.copied:
+        if not self._core.node.copied:
             state = "not up to date yet"
-        elif host.bare_node.failure is None:
-            moment = self._machine.copy()
-            state = f"{len(moment)} keys: {contents(moment.items(), self._decode)}"
+        elif self._core.node.failure is None:
+            items = self._machine.copy()
+            state = f"{len(items)} keys: {contents(items.items(), self._decode)}"
         else:
             state = "closed"
-        under = f" {self._prefix!r} of" if self._prefix else ""
+        under = f" {self._core.keyspace.prefix!r} of" if self._core.keyspace.prefix else ""
         return f"<{type(self).__name__}{under} {host.address} in {str(host.path)!r}, {state}>"
 
 
 class SubDict(ReplicatedDict[str, V]):
     """A view of another dict that contains only the keys with a given prefix. `ReplicatedDict.sub` returns it."""
 
-    def __init__(self, d: ReplicatedDict[Any, V], prefix: str) -> None:
-        self._whole = d  # keeps the whole dict open
-        self._prefix = d._prefix + prefix
-        self._use(d._host, d._codec, d._options, d._timeout)
-        # A `SubMap` is not a `StateMachine`, but can be read like one.
-        self._machine = SubMap(d._host.bare_node.machine, self._prefix)  # type: ignore[assignment]
-        self._operations = SubOperations(d._host.bare_node, d._codec, d._options, self._prefix)
+    def __init__(self, core: DictCore[str, V]) -> None:
+        """Use `ReplicatedDict.sub` instead."""
+        self._use(core)
 
     @override
     def close(self) -> NoReturn:
         """Always raises `ReplidictError`, because only the whole dict can be closed."""
-        raise ReplidictError(f"the sub-dict {brief(self._prefix)} can't be closed: close the dict that it belongs to")
+        raise ReplidictError(
+            f"the sub-dict {brief(self._core.keyspace.prefix)} can't be closed: close the dict that it belongs to"
+        )
 
     @override
     def __enter__(self) -> NoReturn:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple
 
-from replidict.api.internals import Internals, Unpicklable, V
+from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.watch import BlockingIterator, Reader
 from replidict.errors import HistoryLost, NotCommitted, OutcomeUnknown, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import value_of
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import key_of, number_in
-from replidict.node.arguments import encoded_value, number_of, text_of
-from replidict.node.calls import Prepared, Steps
+from replidict.node.arguments import number_of, text_of
+from replidict.node.calls import Prepared
 from replidict.node.key_ranges import pairs_in_order
 from replidict.node.local_node import LocalNode
+from replidict.node.waiting import Steps, ThreadWaiter, Waiter
 from replidict.node.watch_history import Interest
 
 
@@ -31,20 +31,19 @@ class Entry(NamedTuple, Generic[V]):
     value: V
 
 
-def prefix_of(d: Internals[Any, Any], prefix: object) -> str:
-    """Validate the prefix of a stream or queue, and return it. If `d` is a sub-dict, the result begins with the prefix
-    of the sub-dict. Raises `ValueError` if `prefix` is invalid."""
-    return d._prefix + text_of(prefix, "prefix", 1)
-
-
-def adopting(node: LocalNode, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
     """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
     become part of it. Does nothing if the prefix already has a stream or queue."""
+    node = waiter.node
+    if not node.copied:
+        yield from waiter.until_loaded(node.patience)
     if prefix in node.machine.coordination.queues.series:
         return
+    yield from waiter.until_readable(node.patience)
     revision, found = pairs_in_order(node.machine, prefix, None, 1)
+    adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16)
     try:
-        yield Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16), seconds
+        yield from waiter.write(adopt, seconds)
     except OutcomeUnknown:
         raise NotCommitted(f"no majority answered in time, so nothing was done: check {node.needed}") from None
 
@@ -69,17 +68,17 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     position: int = 0
     """The reader continues after the entry with this number."""
 
-    def __init__(self, d: Internals[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
-        """`wake` is called when there may be a new entry. Any thread may call it, and it must not block or raise."""
-        super().__init__(d)
+    def __init__(self, core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
+        core.await_loaded()
+        super().__init__(core, wake)
         self.prefix = prefix
         self.position = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
         if after:
-            self._check_if_ahead(after, lambda: last_of(self._node, prefix), wake)
+            self._check_if_ahead(after, lambda: last_of(self._node, prefix))
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
-        self._begin(Interest(prefix=prefix), wake)
+        self._begin(Interest(prefix=prefix))
 
     def _oldest(self, after: int = 0) -> int:
         """Return the lowest entry number greater than `after`. If there is no such entry, return the number that the
@@ -88,11 +87,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         return found[0][0] if found else last_of(self._node, self.prefix) + 1
 
     def _take(self) -> Entry[V] | None:
-        if self._ahead:
+        if self._reached is not None:
             last = last_of(self._node, self.prefix)
             raise HistoryLost(
-                f"the stream {self.prefix!r} has never had an entry {self.position}, and is only at {last}: "
-                "continue with the number of an entry that was read from it, or with follow(after=0)",
+                f"the stream {self.prefix!r} had never had an entry {self.position} when this follower began, and was "
+                f"only at {self._reached}: continue with the number of an entry that was read from it, or with "
+                "follow(after=0)",
                 self._oldest(),
                 last,
             )
@@ -123,7 +123,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             item = self._node.machine.find(key)  # rule 1
             if item is None:
                 return self._after_gap(number, last)
-        entry: Entry[V] = Entry(number, value_of(self._decode, key, item.value))
+        entry: Entry[V] = Entry(number, self._decode(key, item.value))
         self.position, self._begun = number, True
         return entry
 
@@ -169,26 +169,27 @@ def last_of(node: LocalNode, prefix: str) -> int:
 # -- streams ----------------------------------------------------------------------------------------------------------
 
 
-class OpenStream(Unpicklable, Generic[V]):
+class BaseStream(Unpicklable, Generic[V]):
     """The base class of `Stream` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call stream() there"
 
-    def __init__(self, d: Internals[Any, V], prefix: str, keep: int | None) -> None:
+    def __init__(self, d: HasCore[V], prefix: str, keep: int | None) -> None:
         """Raises `ValueError` for invalid arguments."""
-        self._dict, self._prefix, self._keep = d, prefix_of(d, prefix), keep
+        core = d._core
+        self._core, self._prefix, self._keep = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1)), keep
         if keep is not None and number_of(keep, "keep", "a number of entries, or None for all") < 1:
             raise ValueError("keep=0: must be a number of entries, or None for all")
 
     @property
     def last(self) -> int:
         """The number of the newest entry in this node's copy, or 0 if nothing has been appended yet."""
-        self._dict._host.node.await_copy()
-        return last_of(self._dict._host.node, self._prefix)
+        self._core.node.await_copy()
+        return last_of(self._core.node, self._prefix)
 
     def __len__(self) -> int:
         """Return the number of entries in this node's copy of the stream."""
-        node = self._dict._host.node
+        node = self._core.node
         node.await_copy()
         return len(entries_of(node, self._prefix))
 
@@ -221,16 +222,16 @@ class OpenStream(Unpicklable, Generic[V]):
         """
         if limit is not None:
             limit = number_of(limit, "limit", "a number of entries, or None for all")
-        node, decode = self._dict._host.node, self._dict._decode
+        node, decode = self._core.node, self._core.codec.decode
         node.await_copy()
         found = entries_of(node, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
-        return [Entry(number, value_of(decode, key, item.value)) for number, key, item in found]
+        return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
-    def _appending(self, value: V, seconds: float) -> Steps[int]:
-        d = self._dict
-        data = encoded_value(value, d._codec, d._options)
-        yield from adopting(d._host.node, self._prefix, False, seconds)
-        number = yield Prepared(cmd.Append(self._prefix, data, self._keep), len(self._prefix) + len(data)), seconds
+    def _append(self, waiter: Waiter, value: V, timeout: float | None) -> Steps[int]:
+        seconds, data = self._core.seconds(timeout), self._core.codec.encode(value)
+        yield from adopting(waiter, self._prefix, False, seconds)
+        append = Prepared(cmd.Append(self._prefix, data, self._keep), len(self._prefix) + len(data))
+        number = yield from waiter.write(append, seconds)
         assert isinstance(number, int)
         return number
 
@@ -239,7 +240,7 @@ class OpenStream(Unpicklable, Generic[V]):
         return f"<{type(self).__name__} {self._prefix!r}{kept}>"
 
 
-class Stream(OpenStream[V]):
+class Stream(BaseStream[V]):
     """A history of values, numbered 1, 2, 3 and so on, which any process of the cluster can follow.
 
     Each entry is stored under an ordinary key: the prefix, followed by the entry's number in 16 digits. The number of a
@@ -268,7 +269,7 @@ class Stream(OpenStream[V]):
             >>> audit.last, len(audit), list(d)
             (3, 2, ['audit/0000000000000002', 'audit/0000000000000003'])
         """
-        return self._dict._run(self._appending(value, self._dict._seconds(timeout)))
+        return self._core.run(self._append, value, timeout)
 
     def follow(self, after: int | None = None) -> Following[V]:
         """Return an iterator that yields each entry once, in order, and waits for new ones.
@@ -297,7 +298,7 @@ class Stream(OpenStream[V]):
             1
             Entry(number=1, value='created')
         """
-        return Following(self._dict, self._prefix, after_of(after))
+        return Following(self, self._prefix, after_of(after))
 
 
 def after_of(after: int | None) -> int | None:
@@ -325,11 +326,12 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
 
     _reader: EntryReader[V]
 
-    def __init__(self, d: Internals[Any, V], prefix: str, after: int | None) -> None:
+    def __init__(self, d: HasCore[V], prefix: str, after: int | None) -> None:
         """See `Stream.follow`."""
-        super().__init__(d)
+        core = d._core
+        super().__init__(core, ThreadWaiter(core.node))
         self._node.await_copy()
-        self._reader = EntryReader(d, prefix, after, self._wakeup.ring)
+        self._reader = EntryReader(core, prefix, after, self._waiter.wake)
 
     def next(self, timeout: float | None = None) -> Entry[V] | None:
         """Wait for the next entry.

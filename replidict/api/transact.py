@@ -1,40 +1,35 @@
-"""The methods `transaction`, `transact`, `increment` and `scan`, and how `transact` retries after a conflict."""
+"""`Attempts`: decides when `transact` runs the body of a transaction again, and when it gives up.
+
+Of two conflicting transactions, the first to commit wins, and that is usually the one on the leader's node. To give
+the other nodes a chance, a transaction that has lost several times queues for a cluster-wide lock named after the
+conflicting key. Other calls to `transact` that depend on this key then queue as well. The locks are not needed
+for correctness.
+
+Rules:
+
+1. A process requests each lock only once, and its transactions take turns using the lock. The last one releases the
+   lock just before sending its writes. The release and the writes are usually in the same batch, so the next process
+   to acquire the lock already sees these writes.
+2. A transaction waits for locks for at most half of its remaining time, and then runs without them. The locks of a
+   dead process expire after `LOCK_TTL`.
+3. Several locks are acquired in the order of their names, to avoid deadlocks.
+"""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Self
 
-from replidict.api.internals import Internals
-from replidict.api.locks import Held, acquire_steps, withdraw
-from replidict.api.transaction import Transaction, conflict, ended, has_writes
+from replidict.api.core import DictCore
+from replidict.api.locks import Held, acquire, withdraw
+from replidict.api.transaction import Transaction, TransactionState, conflict
 from replidict.errors import brief
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.calls import rounded
-from replidict.node.key_ranges import keys_in_order
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import Wanted
+from replidict.node.locks import LockSpec
 from replidict.node.read_set import Changed
-
-# -- transaction retries ----------------------------------------------------------------------------------------------
-#
-# `Attempts`: decides when `transact` runs the body of a transaction again, and when it gives up.
-#
-# Of two conflicting transactions, the first to commit wins, and that is usually the one on the leader's node. To give
-# the other nodes a chance, a transaction that has lost several times queues for a cluster-wide lock named after the
-# conflicting key. Other calls to `transact` that depend on this key then queue as well. The locks are not needed
-# for correctness.
-#
-# Rules:
-#
-# 1. A process requests each lock only once, and its transactions take turns using the lock. The last one releases the
-#    lock just before sending its writes. The release and the writes are usually in the same batch, so the next process
-#    to acquire the lock already sees these writes.
-# 2. A transaction waits for locks for at most half of its remaining time, and then runs without them. The locks of a
-#    dead process expire after `LOCK_TTL`.
-# 3. Several locks are acquired in the order of their names, to avoid deadlocks.
-
+from replidict.node.waiting import Steps, Waiter
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
@@ -61,11 +56,13 @@ def lock_of(key: Hashable) -> str:
 
 
 class Body:
-    """The context manager around the body of a transaction. If the body raises an error after it has read stale
-    data, the error is suppressed and kept in `error`."""
+    """The context manager around one run of a transaction's body. If the body raises an error after it has read
+    stale data, the error is suppressed and kept in `error`."""
 
-    def __init__(self, t: Transaction[Any, Any]) -> None:
-        self._t, self._reads = t, t._reads
+    def __init__(self, core: DictCore[Any, Any]) -> None:
+        self.state = TransactionState(core.node, core.keyspace, core.codec)
+        self.transaction: Transaction[Any, Any] = Transaction(self.state)
+        self._reads = self.state.reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""
 
@@ -85,7 +82,7 @@ class Body:
     @property
     def only_read(self) -> bool:
         """Whether the body has read something and written nothing."""
-        return self._reads.has_read and not has_writes(self._t)
+        return self._reads.has_read and not self.state.has_writes
 
     def check(self) -> None:
         """Abort the body if anything that it has read is stale."""
@@ -95,7 +92,7 @@ class Body:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
-            ended(self._t)
+            self.state.end()
         if error is None or not (_is_changed(error) or (isinstance(error, Exception) and self._reads.stale())):
             return False
         self.error = error
@@ -132,16 +129,17 @@ class Attempts:
     Use this as a context manager. At the end of the block, it leaves all queues.
     """
 
-    def __init__(self, node: LocalNode, seconds: float, most: int | None, ring: Callable[[], object]) -> None:
-        """`most` is the maximum number of attempts. `ring` wakes the thread or coroutine that waits in `again`."""
+    def __init__(self, waiter: Waiter, seconds: float, most: int | None) -> None:
+        """`most` is the maximum number of attempts. `waiter` must run `again`, and nothing else."""
         if most is not None and (isinstance(most, bool) or not isinstance(most, int) or most < 1):
             raise ValueError(f"attempts={brief(most)}: must be a positive number of calls, or None")
         self._seconds, self._most = seconds, most
-        self._node, self._clock, self._rng = node, node.clock, node.engine.rng
+        self._node = node = waiter.node
+        self._clock, self._rng = node.clock, node.engine.rng
         self._deadline = self._clock() + seconds
         self._runs = 1
         self._conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
-        self.ring = ring
+        self.waiter = waiter
         self._wanted: set[str] = set()  # names of the locks to acquire before the next attempt
         self._lines: dict[str, Line] = {}  # the queues that this transaction is in, by the name of the lock
         self._queues = True  # whether to queue for locks; False once the wait for a lock has timed out
@@ -174,11 +172,11 @@ class Attempts:
             if line.turns <= 0 or len(line.waiting) == 1:
                 line.release()
 
-    def again(self, keys: Sequence[Hashable]) -> Generator[float | None, bool, None]:
+    def again(self, keys: Sequence[Hashable]) -> Steps[None]:
         """After a conflict, wait until the body may run again. `keys` are the keys in conflict. If there are none, the
         conflict was over the whole dict.
 
-        This is a generator like `acquire_steps`. Raises `TransactionConflict` if no time or no attempts are left.
+        Raises `TransactionConflict` if no time or no attempts are left.
         """
         pause = self._rng.uniform(0.0, min(LONGEST_PAUSE, FIRST_PAUSE * 2.0 ** min(self._runs - 1, 16)))
         if self._runs == self._most or self._clock() + pause >= self._deadline:
@@ -200,7 +198,7 @@ class Attempts:
                 self._leave()
                 return
 
-    def _take(self, name: str, until: float) -> Generator[float | None, bool, bool]:
+    def _take(self, name: str, until: float) -> Steps[bool]:
         """Wait for a lock, with `until` as the deadline. Returns whether it is now this transaction's turn."""
         line = self._lines.setdefault(name, self._node.locks.lines.setdefault(name, Line()))
         if self not in line.waiting:
@@ -209,15 +207,15 @@ class Attempts:
             left = until - self._clock()
             if left <= 0:
                 return False
-            asking, rang = line.asking, (yield min(left, LOCK_TTL))
-            if not (rang or asking or line.asking) and left > LOCK_TTL and first in line.waiting:
+            asking, woken = line.asking, (yield min(left, LOCK_TTL))
+            if not (woken or asking or line.asking) and left > LOCK_TTL and first in line.waiting:
                 line.waiting.remove(first)  # the thread of `first` is stuck or was interrupted
         if line.held is None:
-            wanted = Wanted(name, LOCK_TTL, False, EXCLUSIVE, "")
+            spec = LockSpec(name, LOCK_TTL, False, EXCLUSIVE, "")
             seconds = max(until - self._clock(), 0.0)
             line.asking = True
             try:
-                line.held = yield from acquire_steps(self._node, None, wanted, seconds, True, self.ring)
+                line.held = yield from acquire(self.waiter, None, spec, seconds)
             finally:
                 line.asking = False
             line.turns = ROUNDS * len(line.waiting)
@@ -240,14 +238,7 @@ class Attempts:
                 line.waiting.remove(self)
             del self._lines[name]
             if line.waiting:
-                line.waiting[0].ring()
+                line.waiting[0].waiter.wake()
             else:
                 self._node.locks.lines.pop(name, None)
                 line.release()
-
-
-def texts_in_order(d: Internals[Any, Any], prefix: str, after: str | None, limit: int) -> list[str]:
-    """Return up to `limit` str keys that start with `prefix` and are greater than `after`, sorted."""
-    under = d._prefix
-    found = keys_in_order(d._host.node.machine, under + prefix, None if after is None else under + after, limit)[0]
-    return [key[len(under) :] for key in found] if under else found

@@ -15,38 +15,37 @@ from collections.abc import (
     Sequence,
 )
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
 
 from typing_extensions import override
 
-from replidict.api.internals import ABSENT, D, K, Unpicklable, V
-from replidict.api.locks import Held
+from replidict.api.core import ABSENT, D, K, Unpicklable, V
+from replidict.api.leases import BaseLease
 from replidict.api.views import Items, Keys, Values
-from replidict.api.write_options import StoreOptions, fence_of, modifiers_of, with_options
+from replidict.api.write_options import modifiers_of
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
-from replidict.machine.codec import Codec, FaithfulCodec, decode_key, value_of
+from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import conflicts
 from replidict.node.arguments import (
     at_key,
     check_no_pairs,
-    encoded_key,
-    encoded_value,
-    key_under,
     keys_of,
     pairs_of,
     ttl_of,
     warn_of_options,
 )
-from replidict.node.calls import Prepared, Steps
+from replidict.node.calls import Prepared
+from replidict.node.keyspace import Keyspace
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
 from replidict.node.read_set import ReadSet
-from replidict.options import Options
+from replidict.node.value_codec import ValueCodec
+from replidict.node.waiting import Steps, Waiter
 
 if TYPE_CHECKING:
-    from replidict.api.internals import Pairs
+    from replidict.api.core import Pairs
 
 
 # -- transaction writes -----------------------------------------------------------------------------------------------
@@ -129,9 +128,8 @@ SHOWN = 3
 class Commit:
     """Collects the checks and writes of one command, and sends it. The arguments are validated as they are added."""
 
-    def __init__(self, node: LocalNode, codec: Codec, options: Options, prefix: str = "") -> None:
-        """For a sub-dict, `prefix` is prepended to each key."""
-        self._node, self._codec, self._options, self._prefix = node, codec, options, prefix
+    def __init__(self, keyspace: Keyspace, codec: ValueCodec) -> None:
+        self._keyspace, self._codec, self._options = keyspace, codec, keyspace.options
         self.checks: list[tuple[bytes, int | None]] = []
         self.writes: list[cmd.Write] = []
         self.whole: int | None = None
@@ -139,24 +137,21 @@ class Commit:
 
     def expect(self, key: Hashable, revision: int | None) -> None:
         """Add a check that the key has this revision. If `revision` is None, the check is that the key is absent."""
-        self.checks.append((self._encoded(key), revision))
+        self.checks.append((self._keyspace.encode(key), revision))
 
     def set(self, key: Hashable, value: Any) -> None:
         """Add a write that stores a value."""
-        self.writes.append(cmd.Put(self._encoded(key), encoded_value(value, self._codec, self._options)))
+        self.writes.append(cmd.Put(self._keyspace.encode(key), self._codec.encode(value)))
 
     def discard(self, key: Hashable) -> None:
         """Add a write that removes a key if it is present."""
-        self.writes.append(cmd.Delete(self._encoded(key)))
+        self.writes.append(cmd.Delete(self._keyspace.encode(key)))
 
     def increment(self, key: Hashable, by: Any, default: Any = 0) -> None:
         """Add a write that adds to a number. Raises `TypeError` if `by` or `default` is not a number."""
-        self.writes.append(increment_of(self._encoded(key), by, default, self._options))
+        self.writes.append(increment_of(self._keyspace.encode(key), by, default, self._options))
 
-    def _encoded(self, key: Hashable) -> bytes:
-        return encoded_key(key_under(self._prefix, key) if self._prefix else key, self._options)
-
-    def steps(self, seconds: float, fence: Held | None = None) -> Steps[int]:
+    def send(self, waiter: Waiter, seconds: float, fence: tuple[str, int] | None = None) -> Steps[int]:
         """Send the command and wait up to `seconds` for its result. If `fence` is given, the command is applied only if
         that lock is still held.
 
@@ -166,17 +161,16 @@ class Commit:
         If the error is `OutcomeUnknown`, the writes may have been applied. After any other error, nothing was written.
         """
         asked, size = self.operation()
-        if isinstance(self._codec, FaithfulCodec) or not any(isinstance(write, cmd.Increment) for write in self.writes):
-            found = yield Prepared(fenced(asked, fence_of(fence, self._node)), size), seconds
+        if self._codec.is_faithful or not any(isinstance(write, cmd.Increment) for write in self.writes):
+            found = yield from waiter.write(Prepared(fenced(asked, fence), size), seconds)
         else:
             nothing = self._prepared(cmd.Transact([], []), fence)
             what = "what this transaction increments"
             found, _ = yield from write_if_unchanged(
-                self._node, lambda: (self._prepared(self._with_sums(asked), fence), None), nothing, what, seconds
+                waiter, lambda: (self._prepared(self._with_sums(asked), fence), None), nothing, what, seconds
             )
         if isinstance(found, list):
-            keys = [decode_key(key) for key in found]
-            raise conflict([str(key)[len(self._prefix) :] for key in keys] if self._prefix else keys)
+            raise conflict([self._keyspace.decode(key) for key in found])
         if isinstance(found, bytes):
             raise TypeError(
                 f"the value of {brief(decode_key(found))} can't be incremented by this number: nothing was written"
@@ -185,11 +179,11 @@ class Commit:
         return found
 
     def _with_sums(self, asked: cmd.Transact) -> cmd.Transact:
-        machine = self._node.machine
+        machine = self._keyspace.machine
         changed = conflicts(asked, machine.readable, machine.settled)
         if changed is not None:
-            raise conflict([decode_key(key) for key in changed])
-        return with_sums(asked, machine, self._codec, self._options)
+            raise conflict([self._keyspace.decode(key) for key in changed])
+        return with_sums(asked, machine, self._codec)
 
     def operation(self) -> tuple[cmd.Transact, int]:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
@@ -197,8 +191,8 @@ class Commit:
         operation = cmd.Transact(self.checks, self.writes, self.whole)
         return operation, self._size_of(operation)
 
-    def _prepared(self, operation: cmd.Transact, fence: Held | None) -> Prepared:
-        return Prepared(fenced(operation, fence_of(fence, self._node)), self._size_of(operation))
+    def _prepared(self, operation: cmd.Transact, fence: tuple[str, int] | None) -> Prepared:
+        return Prepared(fenced(operation, fence), self._size_of(operation))
 
     def _size_of(self, operation: cmd.Transact) -> int:
         size, most = len(cmd.encode(operation)), self._options.max_command_bytes
@@ -238,6 +232,78 @@ def conflict(
 # 3. A key that was only written is not checked. A key that was found absent must still be absent.
 
 
+class TransactionState:
+    """What one run of a transaction's body has read and written, and whether it has ended."""
+
+    def __init__(self, node: LocalNode, keyspace: Keyspace, codec: ValueCodec) -> None:
+        """Raises the error that stopped the node, if it has stopped."""
+        self.node, self.keyspace, self.codec = node, keyspace, codec
+        self.reads, self.writes = ReadSet(keyspace), OwnWrites()
+        self.jobs: list[cmd.FinishJob] = []
+        """The jobs that the commit removes from their queues."""
+        self.afterwards: list[Callable[[], object]] = []
+        """The functions to call when the transaction has committed or failed."""
+        self.cleared = False
+        """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
+        self.over = False
+        self.revision: int | None = None
+        if node.failure is not None:
+            raise_copy(node.failure)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether there is anything to commit."""
+        return bool(self.writes or self.jobs or self.cleared)
+
+    def check_open(self) -> None:
+        """Raise `ReplidictError` if the transaction has ended."""
+        if self.over:
+            raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
+
+    def finish_job(self, node: LocalNode, job: cmd.FinishJob) -> None:
+        """Make the commit remove a job from its queue. `node` is the node from which the job was taken. Raises
+        `ReplidictError` if the transaction has ended, or if it belongs to another node."""
+        self.check_open()
+        if self.node is not node:
+            raise ReplidictError("the transaction and the job belong to different dicts: nothing was done")
+        self.jobs.append(job)
+
+    def end(self) -> None:
+        """Record that the transaction has committed or failed."""
+        self.over = True
+        while self.afterwards:
+            self.afterwards.pop()()
+
+    def command(self) -> Commit:
+        """Return the command that commits the transaction."""
+        commit = Commit(self.keyspace.whole, self.codec)  # a conflict names its keys with their prefix
+        commit.checks = self.reads.checks
+        commit.whole = self.reads.revision if self.reads.whole else None
+        commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
+        return commit
+
+    def commit(
+        self,
+        waiter: Waiter,
+        seconds: float,
+        fence: tuple[str, int] | None,
+        before: Callable[[Iterable[Hashable]], object] = lambda read: None,
+    ) -> Steps[None]:
+        """Commit the transaction after its body has ended. Before the command is sent, `before` is called with the keys
+        that were read. Raises `TransactionConflict` if one of them has changed, or any error of `Commit.send`."""
+        self.over, reads, has_writes = True, self.reads, self.has_writes
+        try:
+            if reads.changed is not None or (has_writes and reads.stale()):
+                raise conflict(reads.changed or [])
+            if has_writes:
+                before(reads.keys)
+                self.revision = yield from self.command().send(waiter, seconds, fence)
+            else:
+                self.revision = reads.revision
+        finally:
+            self.end()
+
+
 class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     """A consistent snapshot of this node's copy of the dict, plus the transaction's own writes.
 
@@ -258,19 +324,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     _instead = "dict(t) is a plain dict with its pairs"
 
-    def __init__(self, node: LocalNode, codec: Codec, options: Options, prefix: str = "") -> None:
-        """`prefix` is the sub-dict's prefix, or empty for a transaction on the whole dict."""
-        self._node, self._codec, self._options = node, codec, options
-        self._decode = codec.decode
-        self._reads = ReadSet(node.machine, options, prefix)
-        self._own = OwnWrites()
-        self._jobs: list[cmd.FinishJob] = []
-        self._afterwards: list[Callable[[], object]] = []  # called when the transaction has committed or failed
-        self._cleared = False  # if `clear` found the dict empty, the commit checks that it still is
-        self._over = False
-        self._revision: int | None = None
-        if node.failure is not None:
-            raise_copy(node.failure)
+    def __init__(self, state: TransactionState) -> None:
+        self._state, self._reads, self._own, self._codec = state, state.reads, state.writes, state.codec
 
     @property
     def revision(self) -> int:
@@ -279,28 +334,24 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         Raises:
             ReplidictError: The transaction has not been applied.
         """
-        if self._revision is None:
+        if self._state.revision is None:
             raise ReplidictError("this transaction has no revision: it has not been applied yet, or never was")
-        return self._revision
-
-    def _must_be_open(self) -> None:
-        if self._over:
-            raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
+        return self._state.revision
 
     def _value_of(self, key: Hashable) -> bytes | None:
         """Return the encoded value of a key, including the transaction's own writes, or None if the key is absent."""
-        if self._over:
-            self._must_be_open()
+        if self._state.over:
+            self._state.check_open()
         own = self._own.get(key)
         if own is not None:
             return own.value
         item = self._reads.find(key)
         return None if item is None else item.value
 
-    def _moment(self) -> Mapping[Any, Any]:
+    def _snapshot(self) -> Mapping[Any, Any]:
         """Return the content of the dict, including the transaction's own writes. The result maps each key, in the
         dict's order, to an object whose `value` is the encoded value."""
-        self._must_be_open()
+        self._state.check_open()
         return self._own.over(self._reads.everything())
 
     # -- reading ------------------------------------------------------------------------------------------------------
@@ -310,7 +361,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         data = self._value_of(key)
         if data is None:
             raise KeyError(key)
-        return value_of(self._decode, key, data)  # type: ignore[no-any-return]
+        return self._codec.decode(key, data)  # type: ignore[no-any-return]
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -318,18 +369,18 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     @override
     def __len__(self) -> int:
-        self._must_be_open()
+        self._state.check_open()
         if self._reads.copy is not None:
-            return len(self._moment())
+            return len(self._snapshot())
         return self._reads.count({key: mine.value is not None for key, mine in self._own.items()})
 
     @override
     def __iter__(self) -> Iterator[K]:
-        return iter(self._moment())
+        return iter(self._snapshot())
 
     @override
     def __reversed__(self) -> Iterator[K]:
-        return iter([*reversed(self._moment())])
+        return iter([*reversed(self._snapshot())])
 
     @override
     def keys(self) -> KeysView[K]:
@@ -339,12 +390,12 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     @override
     def items(self) -> ItemsView[K, V]:
         """Return a view of the pairs."""
-        return Items(self, self._moment, self._decode)
+        return Items(self, self._snapshot, self._codec.decode)
 
     @override
     def values(self) -> Values[V]:
         """Return a view of the values."""
-        return Values(self, self._moment, self._decode)
+        return Values(self, self._snapshot, self._codec.decode)
 
     def scan(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
@@ -371,7 +422,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ...     t.scan("job/", limit=1)
             [('job/1', 'send')]
         """
-        self._must_be_open()
+        self._state.check_open()
         check_page(prefix, after, limit)
 
         def wanted(key: Hashable) -> TypeGuard[str]:
@@ -386,12 +437,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             base = self._reads.page(prefix, after, None if limit is None else limit + len(own), reverse)
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
-        return [(key, value_of(self._decode, key, found[key].value)) for key in sorted(found, reverse=reverse)[:limit]]
+        return [(key, self._codec.decode(key, found[key].value)) for key in sorted(found, reverse=reverse)[:limit]]
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    @with_options(StoreOptions)
-    def set(self, key: K, value: V, **options: Unpack[StoreOptions]) -> None:
+    def set(self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None) -> None:
         """Store a value when the transaction is applied.
 
         Args:
@@ -405,15 +455,15 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ValueError: `ttl` is not a positive number, or `lease` is not a lease.
             ReplidictError: The transaction has ended.
         """
-        self._store(key, value, modifiers_of(None, options, StoreOptions))
+        self._store(key, value, modifiers_of(ttl, lease))
 
     def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
-        data = encoded_value(value, self._codec, self._options)
+        data = self._codec.encode(value)
         self._write(key, modifiers.expiring(cmd.Put(self._reads.encoded(key), data)), data)
 
     def _write(self, key: Hashable, operation: cmd.Put | cmd.Increment | cmd.Expiring, data: bytes) -> None:
-        if self._over:
-            self._must_be_open()
+        if self._state.over:
+            self._state.check_open()
         self._own.store(key, operation, data)
 
     @override
@@ -447,7 +497,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         data = self._value_of(key)
         if data is not None:
-            value = value_of(self._decode, key, data)
+            value = self._codec.decode(key, data)
             del self[key]
             return value
         if default is ABSENT:
@@ -513,8 +563,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         warn_of_options(values)
         self.set_many(chain[Any](pairs_of(other), values.items()))
 
-    @with_options(StoreOptions)
-    def set_many(self, pairs: Pairs[K, V], **options: Unpack[StoreOptions]) -> None:
+    def set_many(self, pairs: Pairs[K, V], *, ttl: float | None = None, lease: BaseLease | None = None) -> None:
         """Store many values with the options of `set`: see `ReplicatedDict.set_many`.
 
         Args:
@@ -532,7 +581,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ...     t.delete_many(["session/8", "session/9"])
             1
         """
-        modifiers = modifiers_of(None, options, StoreOptions)
+        modifiers = modifiers_of(ttl, lease)
         for key, value in pairs_of(pairs):
             try:
                 self._store(key, value, modifiers)
@@ -557,7 +606,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
                 del self[key]
                 removed += 1
         if not removed:
-            check_no_pairs(listed, self._value_of, self._codec)
+            check_no_pairs(listed, self._value_of, self._codec.codec)
         return removed
 
     @override
@@ -569,7 +618,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         for key in list(self):
             del self[key]
-        self._cleared = True
+        self._state.cleared = True
 
     def increment(self, key: K, by: Any = 1, *, default: Any = 0, ttl: float | None = None) -> Any:
         """Increment the value of a key, and return the new value: see `ReplicatedDict.increment`.
@@ -584,7 +633,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             TypeError, ValueError, OverflowError, EncodingError: As for `ReplicatedDict.increment`.
             ReplidictError: The transaction has ended.
         """
-        operation = increment_of(self._reads.encoded(key), by, default, self._options)
+        operation = increment_of(self._reads.encoded(key), by, default, self._state.keyspace.options)
         present = self._value_of(key)
         total = added(key, present, by, default, self._codec)
         if ttl is not None:
@@ -592,60 +641,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if ttl is not None and present is None:
             self.set(key, total, ttl=ttl)
         else:
-            self._write(key, operation, encoded_value(total, self._codec, self._options))
+            self._write(key, operation, self._codec.encode(total))
         return total
-
-
-def finishing(t: Transaction[Any, Any], node: LocalNode, job: cmd.FinishJob) -> None:
-    """Make a transaction remove a job from its queue when it commits. `node` is the node from which the job was taken.
-    Raises `ReplidictError` if the transaction has ended, or if it belongs to another node."""
-    t._must_be_open()
-    if t._node is not node:
-        raise ReplidictError("the transaction and the job belong to different dicts: nothing was done")
-    t._jobs.append(job)
-
-
-def ended(t: Transaction[Any, Any]) -> None:
-    """Record that a transaction has committed or failed."""
-    t._over = True
-    while t._afterwards:
-        t._afterwards.pop()()
-
-
-def has_writes(t: Transaction[Any, Any]) -> bool:
-    """Whether a transaction has anything to commit."""
-    return bool(t._own or t._jobs or t._cleared)
-
-
-def prepared(t: Transaction[Any, Any]) -> Commit:
-    """Return the command that commits a transaction whose body has ended."""
-    commit = Commit(t._node, t._codec, t._options)
-    commit.checks = t._reads.checks
-    commit.whole = t._reads.revision if t._reads.whole else None
-    commit.writes = [*t._jobs, *(operation for own in t._own.values() for operation in own.operations)]
-    return commit
-
-
-def committing(
-    t: Transaction[Any, Any],
-    seconds: float,
-    fence: Held | None,
-    before: Callable[[Iterable[Hashable]], object] = lambda read: None,
-) -> Steps[None]:
-    """Commit a transaction whose body has ended. Before the command is sent, `before` is called with the keys that the
-    transaction has read. Raises `TransactionConflict` if something that it read has changed, or any error that
-    `Commit.steps` raises."""
-    t._over = True
-    try:
-        if t._reads.changed is not None or (has_writes(t) and t._reads.stale()):
-            raise conflict(t._reads.changed or [])
-        if has_writes(t):
-            before(t._reads.keys)
-            t._revision = yield from prepared(t).steps(seconds, fence)
-        else:
-            t._revision = t._reads.revision
-    finally:
-        ended(t)
 
 
 def check_page(prefix: object, after: object, limit: object) -> None:

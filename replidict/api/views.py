@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, Reversible, ValuesView
 from itertools import islice
-from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from typing_extensions import override
 
 from replidict.errors import DecodingError, brief
-from replidict.machine.codec import value_of
 from replidict.machine.outcomes import Item
 
 K = TypeVar("K")
 V = TypeVar("V")
 
-Moment = Callable[[], Mapping[Any, Item]]
-Decode = Callable[[bytes], Any]
+Snapshot = Callable[[], Mapping[Any, Item]]
+Decode = Callable[[object, bytes], Any]
 
 SHOWN = 20
 """The maximum number of keys, values or pairs in a `repr`."""
@@ -46,14 +45,6 @@ class Versioned(_Versioned[V]):
         return f"{type(self).__name__}(value={self.value!r}, revision={self.revision}{ttl})"
 
 
-class ReadOptions(TypedDict, total=False):
-    """The options of `get`."""
-
-    linearizable: bool
-    max_staleness: float | None
-    timeout: float | None
-
-
 class Keys(KeysView[K]):
     """A view of the keys of a dict or a transaction."""
 
@@ -70,9 +61,9 @@ class Keys(KeysView[K]):
 class Items(ItemsView[K, V]):
     """A view of the `(key, value)` pairs of a dict or a transaction. Each iteration uses a consistent snapshot."""
 
-    def __init__(self, mapping: Mapping[K, V], moment: Moment, decode: Decode) -> None:
+    def __init__(self, mapping: Mapping[K, V], snapshot: Snapshot, decode: Decode) -> None:
         super().__init__(mapping)
-        self._moment, self._decode = moment, decode
+        self._snapshot, self._decode = snapshot, decode
 
     @override
     def __contains__(self, item: object) -> bool:
@@ -80,53 +71,53 @@ class Items(ItemsView[K, V]):
 
     @override
     def __iter__(self) -> Iterator[tuple[K, V]]:
-        return ((key, value_of(self._decode, key, item.value)) for key, item in self._moment().items())
+        return ((key, self._decode(key, item.value)) for key, item in self._snapshot().items())
 
     def __reversed__(self) -> Iterator[tuple[K, V]]:
-        return ((key, value_of(self._decode, key, item.value)) for key, item in _backwards(self._moment()))
+        return ((key, self._decode(key, item.value)) for key, item in _backwards(self._snapshot()))
 
     @override
     def __repr__(self) -> str:
-        pairs = (f"({brief(key)}, {_value(self._decode, key, item)})" for key, item in self._moment().items())
+        pairs = (f"({brief(key)}, {_value(self._decode, key, item)})" for key, item in self._snapshot().items())
         return f"{type(self).__name__}([{_listed(pairs)}])"
 
 
 class Values(ValuesView[V]):
     """A view of the values of a dict or a transaction. Each iteration uses a consistent snapshot."""
 
-    def __init__(self, mapping: Mapping[Any, V], moment: Moment, decode: Decode) -> None:
+    def __init__(self, mapping: Mapping[Any, V], snapshot: Snapshot, decode: Decode) -> None:
         super().__init__(mapping)
-        self._moment, self._decode = moment, decode
+        self._snapshot, self._decode = snapshot, decode
 
     @override
     def __iter__(self) -> Iterator[V]:
-        return (value_of(self._decode, key, item.value) for key, item in self._moment().items())
+        return (self._decode(key, item.value) for key, item in self._snapshot().items())
 
     @override
     def __contains__(self, value: object) -> bool:
         return any(each is value or each == value for each in self)
 
     def __reversed__(self) -> Iterator[V]:
-        return (value_of(self._decode, key, item.value) for key, item in _backwards(self._moment()))
+        return (self._decode(key, item.value) for key, item in _backwards(self._snapshot()))
 
     @override
     def __repr__(self) -> str:
-        values = (_value(self._decode, key, item) for key, item in self._moment().items())
+        values = (_value(self._decode, key, item) for key, item in self._snapshot().items())
         return f"{type(self).__name__}([{_listed(values)}])"
 
 
-def _backwards(moment: Mapping[Any, Item]) -> Iterator[tuple[Any, Item]]:
-    return reversed(moment.items())  # type: ignore[call-overload,no-any-return]  # every mapping used here supports `reversed`
+def _backwards(snapshot: Mapping[Any, Item]) -> Iterator[tuple[Any, Item]]:
+    return reversed(snapshot.items())  # type: ignore[call-overload,no-any-return]  # every mapping used here supports `reversed`
 
 
-def contents(moment: Iterable[tuple[Any, Item]], decode: Decode) -> str:
+def contents(pairs: Iterable[tuple[Any, Item]], decode: Decode) -> str:
     """Format pairs like the `repr` of a dict, but show at most `SHOWN` of them."""
-    return "{" + _listed(f"{brief(key)}: {_value(decode, key, item)}" for key, item in moment) + "}"
+    return "{" + _listed(f"{brief(key)}: {_value(decode, key, item)}" for key, item in pairs) + "}"
 
 
 def _value(decode: Decode, key: object, item: Item) -> str:
     try:
-        return brief(value_of(decode, key, item.value))
+        return brief(decode(key, item.value))
     except DecodingError:
         return "<can't be decoded on this machine>"
 

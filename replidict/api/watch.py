@@ -1,4 +1,4 @@
-"""`Watch`, an iterator over the changes to a dict, and `ReplicatedDict.watch`, which opens it."""
+"""`Watch`, an iterator over the changes to a dict, and the reader that it shares with its asyncio counterpart."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, Typ
 
 from typing_extensions import override
 
-from replidict.api.internals import Internals, K, Unpicklable, V
-from replidict.api.locks import Wakeup
+from replidict.api.core import DictCore, K, Unpicklable, V
 from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, raise_copy, waits_for_itself
-from replidict.machine.codec import decode_key, value_of
 from replidict.machine.equality import place
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.node.arguments import number_of, seconds_of
+from replidict.node.keyspace import Keyspace
 from replidict.node.reads import confirm
+from replidict.node.waiting import Steps, ThreadWaiter, Waiter
 from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.threads import in_node_thread
+from replidict.threads import Call, in_node_thread
 
 # -- watched changes --------------------------------------------------------------------------------------------------
 #
@@ -88,34 +88,37 @@ class Reader(Generic[Given]):
     cursor: Cursor
     """The reader's position in the node's history. Closing it also closes the reader and calls `wake` one last time."""
 
-    def __init__(self, d: Internals[Any, Any]) -> None:
-        """Raises the error that stopped the node, if it has stopped."""
-        self._node, self._decode = d._host.node, d._decode
+    def __init__(self, core: DictCore[Any, Any], wake: Callable[[], object]) -> None:
+        """`wake` is called when there may be something to read. Any thread may call it, and it must not block or raise.
+
+        Raises the error that stopped the node, if it has stopped.
+        """
+        self._node, self._decode, self._wake = core.node, core.codec.decode, wake
         if self._node.failure is not None:
             raise_copy(self._node.failure)
-        self._ahead = False
-        """Whether the reader was asked to resume from a position that this cluster has never reached."""
+        self._reached: int | None = None
+        """If the reader was asked to resume from a position that the cluster had not reached, this is the position
+        that it had reached. Otherwise None."""
 
-    def _check_if_ahead(self, after: int, newest: Callable[[], int], wake: Callable[[], object]) -> None:
-        """Set `_ahead` if `after` is higher than the number that `newest` returns.
+    def _check_if_ahead(self, after: int, newest: Callable[[], int]) -> None:
+        """Set `_reached` if `after` is higher than the number that `newest` returns.
 
         This node may just be lagging, so `confirm` repeats the comparison once the node has caught up.
         """
 
         def ahead() -> None:
-            self._ahead = True
-            wake()
+            self._reached = newest()
+            self._wake()
 
         if after > newest():
             confirm(self._node.reads, lambda: after > newest(), ahead)
 
-    def _begin(self, interest: Interest, wake: Callable[[], object]) -> None:
-        """Start at the next change. `wake` is called when there may be something to read. Any thread may call it, and
-        it must not block or raise."""
+    def _begin(self, interest: Interest) -> None:
+        """Start at the next change."""
         history = self._node.history
         while True:
             try:
-                self.cursor = Cursor(history, interest, wake, history.newest)
+                self.cursor = Cursor(history, interest, self._wake, history.newest)
                 return
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
@@ -140,6 +143,12 @@ class Reader(Generic[Given]):
     def _take(self) -> Given | None:
         raise NotImplementedError
 
+    def wait(self, seconds: float | None) -> Steps[bool]:
+        """Wait until there may be something to read. Returns False if that takes longer than `seconds`."""
+        if seconds != 0 and in_node_thread():
+            raise waits_for_itself(ReplidictError, "there is nothing to read yet, and this call did not wait")
+        return (yield seconds)
+
 
 class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
     """Reads the changes for one watch."""
@@ -148,7 +157,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def __init__(
         self,
-        d: Internals[K, V],
+        core: DictCore[K, V],
         key: Any,
         prefix: str | None,
         after: int | None,
@@ -156,26 +165,25 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         resync: bool,
         wake: Callable[[], object],
     ) -> None:
-        """`wake` is called when there may be something to read. Any thread may call it, and it must not block or raise.
-
-        Raises `ValueError` for invalid arguments, `HistoryLost` if the node no longer has the changes after `after`, or
-        the error that stopped the node.
-        """
+        """Raises `ValueError` for invalid arguments, `HistoryLost` if the node no longer has the changes after `after`,
+        or the error that stopped the node."""
         if snapshot and after is not None:
             raise ValueError("watch() begins with a snapshot or after= a revision, not both")
-        interest, self.what = _interest_in(d, key, prefix)
+        interest, self.what = _interest_in(core.keyspace, key, prefix)
         if after is not None:
             after = number_of(after, "after", "a revision, as `Watch.revision` and `set` return it")
-        super().__init__(d)
-        self._interest, self._resync, self._under = interest, resync, d._prefix
+        super().__init__(core, wake)
+        self._interest, self._resync, self._keyspace = interest, resync, core.keyspace
         self.wants_state = snapshot
         """Whether a snapshot is needed. If so, `take` returns None until `look` has run in the node's thread."""
+        self._looking: Call[None] | None = None
+        """The pending call of `look`, or None."""
         self._state: tuple[int, _State] | None = None
         """The revision and the items of a snapshot that `take` has not returned yet, or None."""
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
         if after is not None:
-            self._check_if_ahead(after, lambda: self._node.machine.revision, wake)
+            self._check_if_ahead(after, lambda: self._node.machine.revision)
             try:
                 self.cursor = Cursor(self._node.history, interest, wake, after)
                 return
@@ -183,7 +191,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
                 if not resync:
                     raise
                 self.wants_state, self._read_up_to = True, after
-        self._begin(interest, wake)
+        self._begin(interest)
 
     @property
     def position(self) -> int:
@@ -195,13 +203,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         found: Found | None = None
         if self._state is None and not self.wants_state:
             try:
-                if self._ahead:
-                    raise from_elsewhere(self.cursor.revision, self._node.history)
+                if self._reached is not None:
+                    raise from_elsewhere(self.cursor.revision, self._reached, self._node.history)
                 found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
                     raise
-                self.wants_state, self._ahead = True, False
+                self.wants_state, self._reached = True, None
         if self._state is not None:
             return self._snapshot(*self._state)
         if found is None:
@@ -209,6 +217,26 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, found.changes)))
         self.cursor.passed(found)
         return change
+
+    @override
+    def wait(self, seconds: float | None) -> Steps[bool]:
+        if not self.wants_state:
+            return (yield from super().wait(seconds))
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "no snapshot was taken")
+        looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
+        # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
+        if not looking.done() and not (yield None if self._node.copied else seconds):
+            return False
+        if looking.done():
+            self._looking = None
+            looking.result()
+        return True
+
+    def request_snapshot(self) -> Call[None]:
+        """Have the node's thread call `look` as soon as the copy can be read."""
+        self._looking = self._node.call(self.look, self._wake, reads=True)
+        return self._looking
 
     def look(self) -> None:
         """Copy the current state for a snapshot, and continue with the changes after it. Runs in the node's thread,
@@ -228,41 +256,37 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def _event(self, change: KeyChange) -> Event[K, V]:
         assert change.kind != "clear", "the history does not keep it"
-        decoded = self._key_of(change.key)
+        decoded = self._keyspace.decode(change.key)
         return Event(
             change.kind,
             decoded,
-            None if change.value is None else value_of(self._decode, decoded, change.value),
-            None if change.previous is None else value_of(self._decode, decoded, change.previous),
+            None if change.value is None else self._decode(decoded, change.value),
+            None if change.previous is None else self._decode(decoded, change.previous),
             change.revision,
         )
-
-    def _key_of(self, encoded: bytes) -> Any:
-        """Decode a key. If the dict is a sub-dict, remove its prefix from the key."""
-        key: Any = decode_key(encoded)
-        return key[len(self._under) :] if self._under else key
 
     def _snapshot(self, revision: int, items: _State) -> Change[K, V]:
         events = []
         for where, item in items:
             if self._interest.covers(where):
-                key = self._key_of(item.key)
-                events.append(Event("set", key, value_of(self._decode, key, item.value), None, item.revision))
+                key = self._keyspace.decode(item.key)
+                events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
         self._state = self._read_up_to = None
         return change
 
 
-def _interest_in(d: Internals[Any, Any], key: Any, prefix: str | None) -> tuple[Interest, str]:
+def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Interest, str]:
     """Return an `Interest` for the arguments of `watch`, and a description of the watched keys for messages."""
     if prefix is not None and not isinstance(prefix, str):
         raise ValueError(f"prefix={brief(prefix)}: must be a str, the prefix of the keys to watch")
     if key is ANY:
-        prefix = d._prefix + (prefix or "") if d._prefix else prefix
+        prefix = keyspace.full_prefix(prefix or "") or prefix
         return Interest(prefix=prefix), "all keys" if prefix is None else f"keys that begin with {brief(prefix)}"
     if prefix is not None:
         raise ValueError("watch() takes a key or prefix=, not both")
-    return Interest(key=frozenset((place(d._key(key)),))), f"the key {brief(key)}"
+    encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
+    return Interest(key=frozenset((place(encoded),))), f"the key {brief(key)}"
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------
@@ -279,15 +303,24 @@ def _interest_in(d: Internals[Any, Any], key: Any, prefix: str | None) -> tuple[
 # 2. `close` and the wake-up callback may run in a signal handler or a finalizer, so they never wait for a lock.
 
 
-class OpenIterator(Unpicklable, Generic[Given]):
+class BaseIterator(Unpicklable, Generic[Given]):
     """The base class of `Watch` and `Following`, and of their asyncio counterparts."""
 
     _reader: Reader[Given]
 
-    def __init__(self, d: Internals[Any, Any]) -> None:
-        self._node = d._host.node
-        self._dict: object = d
+    def __init__(self, core: DictCore[Any, Any], waiter: Waiter) -> None:
+        self._node, self._waiter = core.node, waiter
+        self._core: object = core
         """Keeps the dict open until `close` is called."""
+
+    def _read(self, timeout: float | None) -> Steps[Given | None]:
+        """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
+        clock = self._node.clock
+        deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
+        timed_out = False
+        while (found := self._reader.take()) is None and not timed_out:
+            timed_out = not (yield from self._reader.wait(None if deadline is None else max(deadline - clock(), 0.0)))
+        return found
 
     def close(self) -> None:
         """Stop reading. A loop over this object ends, even if it is waiting. `next` then raises `ClosedError`.
@@ -295,31 +328,16 @@ class OpenIterator(Unpicklable, Generic[Given]):
         Thread-safe and idempotent.
         """
         self._reader.cursor.close()
-        self._dict = None
+        self._core = None
 
 
-class BlockingIterator(OpenIterator[Given]):
+class BlockingIterator(BaseIterator[Given]):
     """The base class of `Watch` and `Following`."""
 
-    def __init__(self, d: Internals[Any, Any]) -> None:
-        super().__init__(d)
-        self._wakeup = Wakeup()
+    _waiter: ThreadWaiter
 
     def _next(self, timeout: float | None) -> Given | None:
-        """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
-        deadline = None if timeout is None else self._node.clock() + seconds_of(timeout, "timeout")
-        waited = False
-        while True:
-            found = self._reader.take()
-            if found is not None or waited:
-                return found
-            waited = not self._wait(None if deadline is None else max(deadline - self._node.clock(), 0.0))
-
-    def _wait(self, seconds: float | None) -> bool:
-        """Wait until there may be something to read. Returns False if that takes longer than `seconds`."""
-        if seconds != 0 and in_node_thread():
-            raise waits_for_itself(ReplidictError, "there is nothing to read yet, and this call did not wait")
-        return self._wakeup.wait(self._node, seconds)
+        return self._waiter.run(self._read(timeout))
 
     def __iter__(self) -> Self:
         return self
@@ -352,10 +370,10 @@ class BlockingIterator(OpenIterator[Given]):
         finally:
             # `warnings.catch_warnings(record=True)` stores the warning with a reference to this object. That
             # reference must not keep the dict open.
-            self._dict = None
+            self._core = None
 
 
-class OpenWatch(OpenIterator[Change[K, V]], Generic[K, V]):
+class BaseWatch(BaseIterator[Change[K, V]], Generic[K, V]):
     """The base class of `Watch` and of its asyncio counterpart."""
 
     _instead = "open the directory there with share=True, and call watch(after=...) with this one's `revision`"
@@ -375,7 +393,7 @@ class OpenWatch(OpenIterator[Change[K, V]], Generic[K, V]):
         return f"<Watch of {self._reader.what} at revision {self.revision}{closed}>"
 
 
-class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
+class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
     """An iterator over the changes to a dict; `ReplicatedDict.watch` opens it.
 
     Not thread-safe, except for `close`. A watch that is used in a `with` statement is closed at the end of the block.
@@ -395,14 +413,15 @@ class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
     """
 
     def __init__(
-        self, d: Internals[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
+        self, core: DictCore[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
         """See `ReplicatedDict.watch`."""
-        super().__init__(d)
-        self._reader = ChangeReader(d, key, prefix, after, snapshot, resync, self._wakeup.ring)
+        super().__init__(core, ThreadWaiter(core.node))
+        self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
-            if self._reader.wants_state:
-                self._wait(None)
+            while self._reader.wants_state:
+                core.node.await_copy()
+                self._waiter.run(self._reader.wait(None))
         except BaseException:
             self._reader.cursor.close()
             raise
@@ -425,10 +444,3 @@ class Watch(OpenWatch[K, V], BlockingIterator[Change[K, V]]):
             ValueError: `timeout` is not a valid number of seconds.
         """
         return self._next(timeout)
-
-    @override
-    def _wait(self, seconds: float | None) -> bool:
-        if not self._reader.wants_state:
-            return super()._wait(seconds)
-        self._node.look(self._reader.look)
-        return True

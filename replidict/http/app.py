@@ -23,9 +23,8 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from replidict.aio.async_dict import AsyncDict, catch_up, commit
-from replidict.api.internals import dict_of, options_of
+from replidict.api.internals import dict_of, options_of, texts_in_order
 from replidict.api.replicated_dict import ReplicatedDict
-from replidict.api.transact import texts_in_order
 from replidict.contrib.prometheus import Collector
 from replidict.errors import EncodingError, OutcomeUnknown
 from replidict.http.limits import Bodies, Bulkhead

@@ -16,7 +16,6 @@ from typing import Any
 from replidict.errors import EncodingError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key
 from replidict.machine.equality import find_key
-from replidict.machine.key_map import KeyMap
 from replidict.options import NO_NETWORK, Options
 from replidict.security import TLS, Security, Strings, checked_address, is_same, security_for
 
@@ -143,14 +142,6 @@ def found_key(key: object, options: Options) -> bytes | None:
     return None if data is None else _short_enough(data, options)
 
 
-def key_under(prefix: str, key: object) -> str:
-    """Convert a key of a sub-dict to the key in the whole dict, by adding the sub-dict's prefix. Raises `EncodingError`
-    if the key is not a str."""
-    if not isinstance(key, str):
-        raise EncodingError(f"{brief(key)} can't be a key under {brief(prefix)}, where all keys are str")
-    return prefix + key
-
-
 def _short_enough(data: bytes, options: Options) -> bytes:
     if len(data) > options.max_key_bytes:
         raise EncodingError(
@@ -224,10 +215,10 @@ def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], cod
             )
 
 
-def number_of(value: object, name: str, what: str) -> int:
-    """Check a revision or token, and return it. Raises `ValueError` if it is invalid; `what` describes a valid one in
-    the message."""
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 2**63:
+def number_of(value: object, name: str, what: str, below: int = 2**63) -> int:
+    """Check a revision, token or other whole number, and return it. Raises `ValueError` if it is invalid; `what`
+    describes a valid one in the message."""
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < below:
         raise ValueError(f"{name}={brief(value)}: must be {what}")
     return int(value)
 
@@ -263,23 +254,6 @@ def warn_of_options(named: Mapping[str, Any]) -> None:
             UserWarning,
             stacklevel=3,
         )
-
-
-def warn_of_pattern(machine: KeyMap, key: object, prefix: object) -> None:
-    """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
-    does not watch all keys. There is no warning if the argument matches an existing key."""
-    if isinstance(key, str) and key.endswith(("*", "/")) and machine.find(key) is None:
-        text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
-        warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
-    elif key is None and machine.find(None) is None:
-        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
-    elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(machine, prefix):
-        text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
-        warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
-
-
-def _begins_a_key(machine: KeyMap, prefix: str) -> bool:
-    return any(isinstance(key, str) and key.startswith(prefix) for key in machine.copy())
 
 
 def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:

@@ -1,23 +1,33 @@
-"""How a caller waits for a write or a read: by blocking its thread, or in a generator."""
+"""Writes and linearizable reads as a caller sees them: how they are submitted, and their errors after a timeout."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
-from typing import TypeAlias, TypeVar
+from collections.abc import Callable
 
 import msgspec
 
-from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
 from replidict.node.local_node import LocalNode
-from replidict.node.proposals import Write, result_of
+from replidict.node.proposals import Write
 from replidict.node.reads import Read
-from replidict.threads import WaitLock, in_node_thread
 
-# -- blocking calls ---------------------------------------------------------------------------------------------------
-#
-# How a thread waits for a write or a read, and which error it gets if the wait times out.
+
+class Prepared(msgspec.Struct, frozen=True, gc=False):
+    """An operation, its approximate size in bytes, and an operation to apply right before it (see `Write`)."""
+
+    operation: cmd.Operation
+    size: int
+    before: cmd.Operation | None = None
+
+
+NO_REVISION = 0
+"""No value ever has this revision, because revisions start at 1."""
+
+
+NOTHING = Prepared(cmd.Remove(encode_key(None), NO_REVISION), 1)
+"""A write that changes nothing."""
 
 
 def rounded(seconds: float) -> str:
@@ -83,58 +93,6 @@ def submit_read(node: LocalNode, done: Callable[[], object], seconds: float, app
     return read
 
 
-def make_current(node: LocalNode, seconds: float, applied: bool = False) -> None:
-    """Wait until the node's copy includes every write that was acknowledged before the call. Raises `ReadTimeout` if
-    that takes longer than `seconds`. `applied` has the same meaning as for `Read`."""
-    if is_current(node):
-        return
-    if in_node_thread():
-        raise waits_for_itself(ReplidictError, "this read can't be confirmed to be up to date")
-    done = WaitLock()
-    done.acquire()
-    read = submit_read(node, done.release, seconds, applied)
-    try:
-        if not node.wait(done, True, seconds):
-            raise not_current(node, seconds)
-    finally:  # also if a signal handler has raised an error, such as `KeyboardInterrupt`
-        read.abandoned = True
-    if read.error is not None:
-        raise_copy(read.error)
-
-
-def make_recent(node: LocalNode, max_staleness: float, seconds: float) -> None:
-    """Wait until the node's copy includes every write that was acknowledged at least `max_staleness` seconds ago.
-    Raises `ReadTimeout` if that takes longer than `seconds`."""
-    if not is_recent(node, max_staleness):
-        make_current(node, seconds)
-
-
-def write(
-    node: LocalNode, operation: cmd.Operation, size: int, seconds: float, before: cmd.Operation | None = None
-) -> cmd.Result:
-    """Submit an operation of about `size` bytes, wait for its result and return it. Raises `NotCommitted` or
-    `OutcomeUnknown` if there is no result within `seconds`. For `before`, see `Write`."""
-    if node.failure is not None:
-        raise_copy(node.failure)
-    if in_node_thread():
-        raise waits_for_itself(NotCommitted, "this write was not sent and will not be applied")
-    done = WaitLock()
-    done.acquire()
-    submitted = Write(operation, size, done.release, before)
-    try:
-        node.proposals.submit(submitted)
-        answered = node.wait(done, True, seconds)
-    except BaseException:  # raised by a signal handler, such as `KeyboardInterrupt`
-        node.proposals.give_up(submitted)
-        raise
-    if not answered:
-        error = given_up(node, submitted, seconds)
-        if isinstance(error, NotCommitted) or not done.acquire(blocking=False):
-            raise error
-        # The answer arrived at the last moment, so return it after all.
-    return result_of(submitted)
-
-
 def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictError:
     """Give up on a write that was not answered within `seconds`, and return the error for its caller."""
     if node.proposals.give_up(submitted):
@@ -148,49 +106,3 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
         f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
         "applied. To find out, read from the same dict with linearizable=True, before you close it"
     )
-
-
-# -- multi write calls ------------------------------------------------------------------------------------------------
-#
-# Calls that submit several writes, one after another.
-#
-# Each of these calls is written as a generator, so that `ReplicatedDict` and `AsyncDict` can share its code.
-# The generator yields one write at a time, and then receives the result or the error of that write.
-
-
-Returned = TypeVar("Returned")
-
-
-class Prepared(msgspec.Struct, frozen=True, gc=False):
-    """An operation, its approximate size in bytes, and an operation to apply right before it (see `Write`)."""
-
-    operation: cmd.Operation
-    size: int
-    before: cmd.Operation | None = None
-
-
-NO_REVISION = 0
-"""No value ever has this revision, because revisions start at 1."""
-
-NOTHING = Prepared(cmd.Remove(encode_key(None), NO_REVISION), 1)
-"""A write that changes nothing."""
-
-Steps: TypeAlias = Generator[tuple[Prepared, float], cmd.Result, Returned]
-"""A generator that yields operations, each with its timeout in seconds, and receives their results."""
-
-
-def run(node: LocalNode, steps: Steps[Returned]) -> Returned:
-    """Run the generator, wait for each of its writes in this thread, and return what the generator returns."""
-    try:
-        prepared, seconds = next(steps)
-        while True:
-            try:
-                result = write(node, prepared.operation, prepared.size, seconds, prepared.before)
-            except ReplidictError as error:
-                prepared, seconds = steps.throw(error)
-            else:
-                prepared, seconds = steps.send(result)
-    except StopIteration as end:
-        return end.value  # type: ignore[no-any-return]
-    finally:
-        steps.close()  # lets the generator clean up if the call was interrupted

@@ -16,9 +16,9 @@ Rules:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable
 from threading import get_ident
-from typing import Any, Self, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from replidict.fork_hooks import in_forked_child
 from replidict.machine.gil import pause
@@ -95,18 +95,13 @@ def keys_in_order(
 
 
 def pairs_in_order(
-    machine: StateMachine, prefix: str, after: str | None, limit: int | None, reverse: bool = False, under: str = ""
+    machine: StateMachine, prefix: str, after: str | None, limit: int | None, reverse: bool = False
 ) -> tuple[int, list[tuple[str, Item]]]:
     """Find up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`. They are sorted by the
     code points of their keys, in descending order if `reverse` is True.
 
-    Returns two values: the last revision that the pairs are sure to include, and the pairs. For a sub-dict, `under` is
-    its prefix, which is removed from the keys.
+    Returns two values: the last revision that the pairs are sure to include, and the pairs.
     """
-    if under:
-        behind = None if after is None else under + after
-        revision, pairs = pairs_in_order(machine, under + prefix, behind, limit, reverse)
-        return revision, [(key[len(under) :], item) for key, item in pairs]
 
     def read(index: KeyIndex, find: Find) -> list[tuple[str, Item]] | None:
         keys = index.texts(prefix, after, limit, reverse)
@@ -115,46 +110,9 @@ def pairs_in_order(
     return _at_rest(machine, prefix, read)
 
 
-class SubMap:
-    """A view of the str keys that begin with a prefix, with the prefix removed. It has the part of `KeyMap`'s interface
-    that readers need."""
-
-    def __init__(self, machine: StateMachine, prefix: str) -> None:
-        self._machine, self._prefix = machine, prefix
-
-    @property
-    def readable(self) -> Self:
-        """The object on which readers use `[]`, `get` and `in`, as in `KeyMap`."""
-        return self
-
-    def find(self, key: Hashable) -> Item | None:
-        """Return the item under a key."""
-        hash(key)  # raises `TypeError`, as a dict does
-        return self._machine.find(self._prefix + key) if isinstance(key, str) else None
-
-    get = find
-
-    def __getitem__(self, key: str) -> Item:
-        item = self.find(key)
-        if item is None:
-            raise KeyError(key)
-        return item
-
-    def __contains__(self, key: str) -> bool:
-        return self.find(key) is not None
-
-    def copy(self) -> dict[Hashable, Item]:
-        """Return all pairs as they were at one moment, in insertion order."""
-        return in_insertion_order(pairs_in_order(self._machine, "", None, None, under=self._prefix)[1])
-
-    def count(self) -> int:
-        """The number of keys."""
-        return _at_rest(self._machine, self._prefix, lambda index, _: index.count(self._prefix))[1]
-
-
-def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
-    """Return the pairs as a dict, in insertion order."""
-    return dict(sorted(pairs, key=lambda pair: pair[1].position))
+def count_keys(machine: StateMachine, prefix: str) -> int:
+    """Return the number of str keys that begin with `prefix`."""
+    return _at_rest(machine, prefix, lambda index, _: index.count(prefix))[1]
 
 
 def _at_rest(machine: StateMachine, prefix: str, read: Callable[[KeyIndex, Find], Result | None]) -> tuple[int, Result]:

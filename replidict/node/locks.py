@@ -52,14 +52,30 @@ from replidict.threads import SetOnce, in_node_thread, start_program_thread
 logger = Logger(__name__)
 
 
-class Wanted(NamedTuple):
-    """The arguments of a request (see `commands.Acquire`). `ttl` is in seconds."""
+class LockSpec(NamedTuple):
+    """What a request for a lock or permit asks for (see `commands.Acquire`). `ttl` is in seconds."""
 
     name: str
     ttl: float
     shared: bool
     permits: int
     info: str
+
+    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
+        """Return the operation that makes the request, and its approximate size in bytes."""
+        operation = cmd.Acquire(self.name, request, lease, self.shared, self.permits, wait, holder, self.info)
+        return operation, 64 + len(self.name) + len(self.info) + len(holder)
+
+
+class JobSpec(NamedTuple):
+    """What a request for a job asks for. `name` is the prefix of the queue, and `ttl` is in seconds."""
+
+    name: str
+    ttl: float
+
+    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
+        """Return the operation that makes the request, and its approximate size in bytes."""
+        return cmd.TakeJob(self.name, request, lease, wait), 32 + len(self.name)
 
 
 class RequestState(Enum):
@@ -94,8 +110,8 @@ class LockRequest:
     taken = "it was taken away with break_lock"
     """The reason shown in error messages if the lock is lost while its lease is still valid."""
 
-    def __init__(self, wanted: Wanted, number: int, woken: Callable[[], object]) -> None:
-        self.name, self.number, self.woken = wanted.name, number, woken
+    def __init__(self, name: str, number: int, woken: Callable[[], object]) -> None:
+        self.name, self.number, self.woken = name, number, woken
         self.answer = ASKED  # the cluster's answer; set by the node's thread only
         self.over = False
         self.token = 0
@@ -117,27 +133,16 @@ class LockRequest:
         """The state of the request, as this process sees it."""
         return OVER if self.over else self.answer
 
-    def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
-        """Return the operation that makes the request, and its approximate size in bytes."""
-        operation = cmd.Acquire(
-            wanted.name, self.number, self.lease.id, wanted.shared, wanted.permits, wait, holder, wanted.info
-        )
-        return operation, 64 + len(wanted.name) + len(wanted.info) + len(holder)
-
     def ending(self) -> cmd.Operation:
         """Return the operation that ends the request."""
         return cmd.ReleaseLock(self.name, self.number)
 
-    def standing(self, machine: StateMachine) -> tuple[int | None, bool]:
+    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
         """Return two values: the token of this request, or None if it has not been granted; and whether the request is
         waiting in the queue."""
         lock = machine.coordination.locks.by_name.get(self.name)
         ticket = None if lock is None else lock.holders.get(self.number)
         return None if ticket is None else ticket.token, lock is not None and self.number in lock.queue
-
-
-JOB = -1
-"""In a request for a job, `Wanted.permits` has this value, and `Wanted.name` is the prefix of the queue."""
 
 
 class GivenJob(msgspec.Struct, frozen=True, gc=False):
@@ -163,15 +168,11 @@ class JobRequest(LockRequest):
     """Set when the program gets the job."""
 
     @override
-    def asking(self, wanted: Wanted, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
-        return cmd.TakeJob(self.name, self.number, self.lease.id, wait), 32 + len(self.name)
-
-    @override
     def ending(self) -> cmd.Operation:
         return cmd.GiveBackJob(self.number, None if self.seen else UNSEEN)
 
     @override
-    def standing(self, machine: StateMachine) -> tuple[int | None, bool]:
+    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
         queues = machine.coordination.queues
         position = queues.held.get(self.number)
         if position is None:
@@ -205,18 +206,18 @@ class LockRequests:
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def request(self, wanted: Wanted, woken: Callable[[], object]) -> LockRequest:
+    def request(self, spec: LockSpec | JobSpec, woken: Callable[[], object]) -> LockRequest:
         """Create a request without sending it. The caller must end it with `release` or `withdraw`."""
-        kind = JobRequest if wanted.permits == JOB else LockRequest
-        return kind(wanted, self._engine.rng.getrandbits(62), woken)
+        kind = JobRequest if type(spec) is JobSpec else LockRequest
+        return kind(spec.name, self._engine.rng.getrandbits(62), woken)
 
-    def ask(self, request: LockRequest, wanted: Wanted, wait: bool) -> None:
+    def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool) -> None:
         """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
         error that stopped it."""
         self._requests[request.number] = request
         # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
-        request.lease = self._leases.for_lock(wanted.ttl, request.number, MethodType(self._lose, request))
-        operation, size = request.asking(wanted, wait, self.holder)
+        request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
+        operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
         request.asked = write = Write(operation, size, MethodType(self._answered, request))
         self._proposals.submit(write)
 
@@ -388,7 +389,7 @@ class LockRequests:
         state = request.answer
         if request.over or (state is not HELD and state is not WAITING):
             return
-        token, waits = request.standing(self._machine)
+        token, waits = request.lookup(self._machine)
         if token is not None:
             if state is WAITING:
                 request.token, request.answer = token, HELD

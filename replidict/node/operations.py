@@ -7,33 +7,28 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
-from typing_extensions import override
-
 from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, Codec, FaithfulCodec, decode_key, value_of
+from replidict.machine.codec import DEFAULT_CODEC, decode_key
 from replidict.machine.equality import key_at, place, places
 from replidict.machine.key_map import KeyMap
-from replidict.machine.outcomes import Item
 from replidict.machine.transactions import add, number
 from replidict.node.arguments import (
     check_no_pairs,
-    encoded_key,
-    encoded_pairs,
     encoded_value,
-    found_key,
     in_commands,
-    key_under,
     keys_of,
     number_of,
     pairs_of,
     text_of,
     ttl_of,
 )
-from replidict.node.calls import NO_REVISION, NOTHING, Prepared, Steps, rounded
-from replidict.node.key_ranges import SubMap
+from replidict.node.calls import NO_REVISION, NOTHING, Prepared, rounded
+from replidict.node.keyspace import Keyspace
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
+from replidict.node.value_codec import ValueCodec
+from replidict.node.waiting import Steps, Waiter
 from replidict.options import Options
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
@@ -55,7 +50,7 @@ Answer = TypeVar("Answer")
 
 
 def write_if_unchanged(
-    node: LocalNode,
+    waiter: Waiter,
     look: Callable[[], tuple[Prepared | None, Answer]],
     nothing: Prepared,
     what: str,
@@ -66,7 +61,7 @@ def write_if_unchanged(
     values: the result of the write (None if there was nothing to write) and the answer from `look`.
 
     Args:
-        node: The node.
+        waiter: The caller.
         look: Reads the copy, and returns two values: the write (None if there is nothing to write) and the answer. The
             result of the write must be True or a revision if, and only if, the value was unchanged.
         nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
@@ -76,9 +71,10 @@ def write_if_unchanged(
         first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not
             called, and that list is returned with the answer None.
     """
+    node = waiter.node
     deadline, newer = node.clock() + seconds, False
     if first is not None or not node.copied:  # `look` would wait until the copy can be read
-        result = yield first or nothing, seconds
+        result = yield from waiter.write(first or nothing, seconds)
         if isinstance(result, list):
             return result, None  # type: ignore[return-value]  # there is no answer
         newer = True
@@ -98,7 +94,7 @@ def write_if_unchanged(
                     f"{what} was changed again and again by others for {rounded(seconds)} s, and not by this call: try "
                     "again"
                 )
-        result = yield write or nothing, left
+        result = yield from waiter.write(write or nothing, left)
         if write is not None and isinstance(result, int) and result is not False:
             return result, answer
         newer = True
@@ -120,21 +116,21 @@ def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: f
     return cmd.IncrementExpiring(encoded, amount, first, milliseconds(ttl_of(ttl)))
 
 
-def added(key: Hashable, present: bytes | None, by: Any, default: Any, codec: Codec) -> Any:
+def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: ValueCodec) -> Any:
     """Return the stored value plus `by`. An absent value counts as `default`. Raises `TypeError` or `OverflowError` if
     the addition fails, and `DecodingError` if the stored value can't be decoded."""
-    value = default if present is None else value_of(codec.decode, key, present)
+    value = default if present is None else values.decode(key, present)
     try:
         return add(value, by)
     except (TypeError, OverflowError) as error:
         raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
 
 
-def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Options) -> cmd.Transact:
+def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.Transact:
     """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
     the numbers have not changed.
 
-    Raises the same errors as `added` and `encoded_value`.
+    Raises the same errors as `added` and `ValueCodec.encode`.
     """
     checks, writes = list(asked.checks), list[cmd.Write]()
     so_far: dict[Hashable, bytes | None] = {}
@@ -147,8 +143,8 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Optio
                 checks.append((write.key, None if item is None else item.revision))
                 so_far[where] = None if item is None else item.value
             by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
-            total = added(decode_key(write.key), so_far[where], by, default, codec)
-            each = write = cmd.Rewrite(write.key, encoded_value(total, codec, options))
+            total = added(decode_key(write.key), so_far[where], by, default, values)
+            each = write = cmd.Rewrite(write.key, values.encode(total))
         so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
         writes.append(each)
     return cmd.Transact(checks, writes, asked.whole)
@@ -158,8 +154,8 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, codec: Codec, options: Optio
 #
 # The write operations, defined once for threads, coroutines, HTTP and clients of the node.
 #
-# Each operation encodes its arguments, yields writes, and turns their results into its own result. Threads and
-# coroutines wait for the results in their own ways.
+# Each operation is a generator (see `node.waiting`). It encodes its arguments, submits writes, and turns their results
+# into its own result.
 #
 # Rules:
 #
@@ -210,66 +206,56 @@ def fenced(operation: Keyed | cmd.Expiring | cmd.Transact, fence: tuple[str, int
 
 
 class Operations(Generic[K, V]):
-    """The operations of one dict. Their names and arguments are those of the dict's methods. `seconds` is the
-    timeout."""
+    """The operations of one dict or sub-dict. Their names and arguments are those of the dict's methods.
+    `seconds` is the timeout."""
 
-    def __init__(self, node: LocalNode, codec: Codec, options: Options) -> None:
-        self._node, self._codec, self._options = node, codec, options
-        self._decode: Callable[[bytes], Any] = codec.decode
-
-    def _key(self, key: object) -> bytes:
-        return encoded_key(key, self._options)
-
-    def _found(self, key: object) -> bytes | None:
-        """Encode a key for an operation that adds no new key. As in a `dict`, such an operation also finds an equal key
-        of another type, for instance 1 when the caller passes 1.0. Returns None if the dict can't contain an equal
-        key."""
-        return found_key(key, self._options)
-
-    def _find(self, key: Hashable) -> Item | None:
-        return self._node.machine.find(key)
+    def __init__(self, node: LocalNode, keyspace: Keyspace, values: ValueCodec) -> None:
+        self._node, self._keyspace, self._values, self._options = node, keyspace, values, keyspace.options
 
     def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
-        return encoded_pairs(pairs, self._codec, self._options)
+        return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
 
-    def _value(self, value: object) -> bytes:
-        return encoded_value(value, self._codec, self._options)
-
-    def put(self, key: K, value: V, modifiers: Modifiers) -> tuple[cmd.Operation, int]:
-        """Return the operation for `set` and `submit`, and its approximate size in bytes."""
-        encoded, data = encoded_key(key, self._options), encoded_value(value, self._codec, self._options)
+    def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
+        """Return the write for `set` and `submit`."""
+        encoded, data = self._keyspace.encode(key), self._values.encode(value)
         put = cmd.Put(encoded, data)
-        return put if modifiers is PLAIN else modifiers.on(put), len(encoded) + len(data)
+        return Prepared(put if modifiers is PLAIN else modifiers.on(put), len(encoded) + len(data))
 
-    def add(self, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
+    def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
-        encoded, data = self._key(key), self._value(value)
+        encoded, data = self._keyspace.encode(key), self._values.encode(value)
         operation = modifiers.on(cmd.Add(encoded, data))
-        return (yield Prepared(operation, len(encoded) + len(data)), seconds) is True
+        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
 
-    def compare_and_set(self, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
+    def compare_and_set(
+        self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
         """Store a value if the current one equals `expected`. Returns whether it was stored."""
-        encoded, old, data = self._found(key), self._value(expected), self._value(value)
+        encoded, old, data = (
+            self._keyspace.encode_lookup(key),
+            self._values.encode(expected),
+            self._values.encode(value),
+        )
         if encoded is None:
             return False
-        if isinstance(self._codec, FaithfulCodec):
+        if self._values.is_faithful:
             operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
-            return (yield Prepared(operation, len(encoded) + len(old) + len(data)), seconds) is True
+            return (yield from waiter.write(Prepared(operation, len(encoded) + len(old) + len(data)), seconds)) is True
 
         def look() -> tuple[Prepared | None, bool]:
-            item = self._find(key)
+            item = self._keyspace.map.find(key)
             if item is None or not self._equal(key, item.value, old):
                 return None, False
             return Prepared(modifiers.on(cmd.Replace(encoded, data, item.revision)), len(encoded) + len(data)), True
 
         nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
-        return (yield from write_if_unchanged(self._node, look, nothing, f"the value of {brief(key)}", seconds))[1]
+        return (yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds))[1]
 
     def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
         """Compare two values with `==`, after the program's codec has decoded them."""
         if present == expected:
             return True
-        left, right = (value_of(self._decode, key, data) for data in (present, expected))
+        left, right = (self._values.decode(key, data) for data in (present, expected))
         try:
             return bool(left == right)
         except Exception as error:
@@ -277,47 +263,60 @@ class Operations(Generic[K, V]):
                 f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"
             ) from error
 
-    def replace(self, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float) -> Steps[bool]:
+    def replace(
+        self, waiter: Waiter, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
         """Store a value if the current one has this revision. Returns whether it was stored."""
-        encoded, data = self._found(key), self._value(value)
+        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value)
         revision = number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
         if encoded is None:
             return False
         operation = modifiers.on(cmd.Replace(encoded, data, revision))
-        return (yield Prepared(operation, len(encoded) + len(data)), seconds) is True
+        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
 
-    def delete(self, key: K, seconds: float) -> Steps[bool]:
+    def delete(self, waiter: Waiter, key: K, seconds: float) -> Steps[bool]:
         """Remove a key. Returns whether it was there."""
-        encoded = self._found(key)
-        return encoded is not None and (yield Prepared(cmd.Delete(encoded), len(encoded)), seconds) is True
+        encoded = self._keyspace.encode_lookup(key)
+        return (
+            encoded is not None
+            and (yield from waiter.write(Prepared(cmd.Delete(encoded), len(encoded)), seconds)) is True
+        )
 
-    def pop(self, key: K, seconds: float) -> Steps[Any]:
+    def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
         """Remove a key and return its value."""
-        encoded = self._found(key)
+        encoded = self._keyspace.encode_lookup(key)
         if encoded is None:
             raise KeyError(key)
 
         def look() -> tuple[Prepared, Any]:
-            item = self._find(key)
+            item = self._keyspace.map.find(key)
             if item is None:
                 raise KeyError(key)
-            return _removal(cmd.Remove(encoded, item.revision)), value_of(self._decode, key, item.value)
+            return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
 
         what = f"the value of key {brief(key)}"
         take = self._take(encoded, len(self._stored(key) or b""))
-        taken, value = yield from write_if_unchanged(self._node, look, NOTHING, what, seconds, take)
-        return self._decode(taken[1]) if isinstance(taken, list) else value
+        taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
+        return self._values.decode(key, taken[1]) if isinstance(taken, list) else value
 
-    def popitem(self, seconds: float) -> Steps[tuple[Any, Any]]:
+    def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
         """Remove and return the pair that was inserted last."""
+        if self._keyspace.prefix:
+            # Once the first write is applied, the copy includes every key that was inserted before the call.
+            look, first = self._last_of_sub_dict, NOTHING
+            return (yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first))[1]
         taken, pair = yield from write_if_unchanged(
-            self._node, self._last, NOTHING, "the last key", seconds, self._take(None)
+            waiter, self._last, NOTHING, "the last key", seconds, self._take(None)
         )
-        return (decode_key(taken[0]), self._decode(taken[1])) if isinstance(taken, list) else pair
+        if not isinstance(taken, list):
+            return pair
+        key = decode_key(taken[0])
+        return key, self._values.decode(key, taken[1])
 
     def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
         """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
-        return Prepared(cmd.Take(key), len(key or b"") + size) if self._decode is DEFAULT_CODEC.decode else None
+        is_default = self._values.codec.decode is DEFAULT_CODEC.decode
+        return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
 
     def _stored(self, key: Hashable) -> bytes | None:
         """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable.
@@ -325,7 +324,7 @@ class Operations(Generic[K, V]):
         The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
         next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
         """
-        item = self._find(key) if self._node.copied else None
+        item = self._keyspace.map.find(key) if self._node.copied else None
         return None if item is None else item.value
 
     def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
@@ -342,32 +341,41 @@ class Operations(Generic[K, V]):
         if item is None:
             raise KeyError("popitem(): dictionary is empty")
         key = key_at(where, item.key)
-        return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, value_of(self._decode, key, item.value))
+        return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, self._values.decode(key, item.value))
 
-    def setdefault(self, key: K, default: Any, seconds: float) -> Steps[Any]:
+    def _last_of_sub_dict(self) -> tuple[Prepared, tuple[Any, Any]]:
+        """Like `_last`, but pairs that are inserted before the write is applied may be ignored."""
+        items = self._keyspace.map.copy()
+        if not items:
+            raise KeyError("popitem(): dictionary is empty")
+        *_, (key, item) = items.items()
+        return _removal(cmd.Remove(item.key, item.revision)), (key, self._values.decode(key, item.value))
+
+    def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
-        encoded, data = self._key(key), self._value(default)
-        fresh = value_of(self._decode, key, data)  # decode the value before storing it, because decoding may fail
+        encoded, data = self._keyspace.encode(key), self._values.encode(default)
+        fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
         size = len(encoded) + max(len(data), len(self._stored(key) or b""))
-        found = yield Prepared(cmd.SetDefault(encoded, data), size), seconds
+        found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
         assert isinstance(found, bytes)
-        return fresh if found == data else value_of(self._decode, key, found)
+        return fresh if found == data else self._values.decode(key, found)
 
-    def clear(self, seconds: float) -> Steps[None]:
+    def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
         """Remove all keys."""
-        yield Prepared(cmd.Clear(), 0), seconds
+        prefix = self._keyspace.prefix
+        yield from waiter.write(Prepared(cmd.DeletePrefix(prefix) if prefix else cmd.Clear(), len(prefix)), seconds)
 
-    def update(self, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
+    def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
         """Store many values. Returns the last revision, or 0 if there are no values."""
         encoded = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
-        return (yield from self._store(encoded, PLAIN, seconds)) if encoded else 0
+        return (yield from self._store(waiter, encoded, PLAIN, seconds)) if encoded else 0
 
-    def set_many(self, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
+    def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
         """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
         values."""
-        return (yield from self._store(self._pairs(pairs_of(pairs)), modifiers, seconds))
+        return (yield from self._store(waiter, self._pairs(pairs_of(pairs)), modifiers, seconds))
 
-    def _store(self, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[int]:
+    def _store(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[int]:
         def prepare(part: Pairs, size: int) -> Prepared:
             if part and modifiers is PLAIN:
                 return Prepared(cmd.Update(part), size)
@@ -375,10 +383,10 @@ class Operations(Generic[K, V]):
             return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
 
         more = 0 if modifiers is PLAIN else EXPIRING_BYTES
-        results = yield from self._in_turn(pairs, more, prepare, seconds, "stored")
+        results = yield from self._in_turn(waiter, pairs, more, prepare, seconds, "stored")
         return results[-1]  # type: ignore[return-value]  # the results are revisions
 
-    def delete_many(self, keys: Any, seconds: float) -> Steps[int]:
+    def delete_many(self, waiter: Waiter, keys: Any, seconds: float) -> Steps[int]:
         """Remove many keys. Returns how many were there.
 
         The transaction that removes the keys doesn't report which of them existed. So right before it, another
@@ -386,21 +394,29 @@ class Operations(Generic[K, V]):
         result lists them.
         """
         keys = keys_of(keys)
-        found = [data for key in keys if (data := self._found(key)) is not None]
+        found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
         encoded = [(key, key) for key in dict(zip(places(found), found, strict=True)).values()]  # 1 and 1.0 are one key
 
         def prepare(part: Pairs, size: int) -> Prepared:
             look = cmd.Transact([(key, None) for key, _ in part], [])
             return Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look)
 
-        results = (yield from self._in_turn(encoded, CHECKED_BYTES, prepare, seconds, "removed")) if found else []
+        results = (
+            (yield from self._in_turn(waiter, encoded, CHECKED_BYTES, prepare, seconds, "removed")) if found else []
+        )
         removed = sum(len(present) for present in results if isinstance(present, list))
         if not removed:
-            check_no_pairs(keys, self._stored, self._codec)
+            check_no_pairs(keys, self._stored, self._values.codec)
         return removed
 
     def _in_turn(
-        self, entries: Pairs, more: int, prepare: Callable[[Pairs, int], Prepared], seconds: float, done: str
+        self,
+        waiter: Waiter,
+        entries: Pairs,
+        more: int,
+        prepare: Callable[[Pairs, int], Prepared],
+        seconds: float,
+        done: str,
     ) -> Steps[list[cmd.Result]]:
         """Write all entries, with as many commands as they need (rule 1), and return the results. `prepare` gets the
         entries of one command and their total size, which includes `more` bytes of overhead per entry.
@@ -412,7 +428,8 @@ class Operations(Generic[K, V]):
         deadline, written, results = clock() + seconds, 0, list[cmd.Result]()
         for part, size in in_commands(entries, self._options.max_command_bytes, more):
             try:
-                results.append((yield prepare(part, size), max(deadline - clock(), 0.0) if written else seconds))
+                left = max(deadline - clock(), 0.0) if written else seconds
+                results.append((yield from waiter.write(prepare(part, size), left)))
             except ReplidictError as error:
                 if not written:
                     raise
@@ -423,6 +440,7 @@ class Operations(Generic[K, V]):
 
     def increment(
         self,
+        waiter: Waiter,
         key: K,
         by: int | float | Decimal,
         default: int | float | Decimal,
@@ -430,13 +448,12 @@ class Operations(Generic[K, V]):
         ttl: float | None = None,
     ) -> Steps[int | float | Decimal]:
         """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds."""
-        codec, options = self._codec, self._options
-        operation = increment_of(self._key(key), by, default, options, ttl)
-        if isinstance(codec, FaithfulCodec):
+        operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
+        if self._values.is_faithful:
             size = len(operation.key) + len(operation.by) + len(operation.default)
-            result = yield Prepared(operation, size), seconds
+            result = yield from waiter.write(Prepared(operation, size), seconds)
             if isinstance(result, bytes):
-                return value_of(self._decode, key, result)  # type: ignore[no-any-return]
+                return self._values.decode(key, result)  # type: ignore[no-any-return]
             if result is None:
                 raise TypeError(
                     f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
@@ -446,25 +463,30 @@ class Operations(Generic[K, V]):
             )
 
         def look() -> tuple[Prepared, int | float | Decimal]:
-            made = with_sums(cmd.Transact([], [operation]), self._node.machine, codec, options)
+            made = with_sums(cmd.Transact([], [operation]), self._node.machine, self._values)
             data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
             if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
                 created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)
                 made = cmd.Transact(made.checks, [created])
-            return Prepared(made, len(operation.key) + len(data)), value_of(self._decode, key, data)
+            return Prepared(made, len(operation.key) + len(data)), self._values.decode(key, data)
 
-        return (yield from write_if_unchanged(self._node, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
+        return (yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
 
-    def expire(self, key: object, ttl: float | None, seconds: float) -> Steps[bool]:
+    def expire(self, waiter: Waiter, key: object, ttl: float | None, seconds: float) -> Steps[bool]:
         """Change or remove the ttl of a key. Returns whether the key exists."""
-        encoded = self._found(key)
+        encoded = self._keyspace.encode_lookup(key)
         ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
-        return encoded is not None and (yield Prepared(cmd.Expire(encoded, ttl_ms), len(encoded)), seconds) is True
+        return (
+            encoded is not None
+            and (yield from waiter.write(Prepared(cmd.Expire(encoded, ttl_ms), len(encoded)), seconds)) is True
+        )
 
-    def break_lock(self, name: str, token: int, seconds: float) -> Steps[bool]:
+    def break_lock(self, waiter: Waiter, name: str, token: int, seconds: float) -> Steps[bool]:
         """Take a lock away from its holder. Returns whether it was held."""
         token = number_of(token, "token", "a token, as locks() returns it")
-        return (yield Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds) is True
+        return (
+            yield from waiter.write(Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds)
+        ) is True
 
 
 def _removal(operation: cmd.Remove) -> Prepared:
@@ -481,50 +503,3 @@ def _in_part(error: ReplidictError, so_far: str) -> ReplidictError:
         f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...), and "
         + (str(error) if isinstance(error, LeaseLost) else why)
     )
-
-
-class SubOperations(Operations[str, V]):
-    """The operations of a sub-dict. They add the prefix to each key, and then work like those of the whole dict."""
-
-    def __init__(self, node: LocalNode, codec: Codec, options: Options, prefix: str) -> None:
-        super().__init__(node, codec, options)
-        self._prefix = prefix
-
-    @override
-    def _key(self, key: object) -> bytes:
-        return super()._key(key_under(self._prefix, key))
-
-    @override
-    def _found(self, key: object) -> bytes | None:
-        return super()._found(key_under(self._prefix, key))
-
-    @override
-    def _find(self, key: Hashable) -> Item | None:
-        return super()._find(key_under(self._prefix, key))
-
-    @override
-    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
-        return super()._pairs([(key_under(self._prefix, key), value) for key, value in pairs])
-
-    @override
-    def put(self, key: str, value: V, modifiers: Modifiers) -> tuple[cmd.Operation, int]:
-        return super().put(key_under(self._prefix, key), value, modifiers)
-
-    @override
-    def popitem(self, seconds: float) -> Steps[tuple[Any, Any]]:
-        """Remove and return the pair that was inserted last. Pairs that are inserted during the call may be ignored."""
-
-        def look() -> tuple[Prepared, tuple[Any, Any]]:
-            held = SubMap(self._node.machine, self._prefix).copy()
-            if not held:
-                raise KeyError("popitem(): dictionary is empty")
-            key, item = held.popitem()
-            return _removal(cmd.Remove(item.key, item.revision)), (key, value_of(self._decode, key, item.value))
-
-        # Once the first write is applied, the copy includes every key that was inserted before the call.
-        return (yield from write_if_unchanged(self._node, look, NOTHING, "the last key", seconds, first=NOTHING))[1]
-
-    @override
-    def clear(self, seconds: float) -> Steps[None]:
-        """Remove all keys of the sub-dict."""
-        yield Prepared(cmd.DeletePrefix(self._prefix), len(self._prefix)), seconds

@@ -6,10 +6,8 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any
 
 from replidict.machine.outcomes import Item
-from replidict.machine.state_machine import StateMachine
-from replidict.node.arguments import encoded_key, found_key, key_under
-from replidict.node.key_ranges import Result, SubMap, in_insertion_order, pairs_in_order, within_a_step
-from replidict.options import Options
+from replidict.node.key_ranges import Result, within_a_step
+from replidict.node.keyspace import Keyspace, in_insertion_order
 
 
 class Changed(BaseException):
@@ -21,11 +19,9 @@ class ReadSet:
     """The keys that a transaction has read, and whether it depends on the whole dict. All reads see the same state, or
     raise `Changed`."""
 
-    def __init__(self, machine: StateMachine, options: Options, prefix: str = "") -> None:
-        """If `prefix` is given, the transaction reads the sub-dict with this prefix, and the methods take keys without
-        the prefix."""
-        self._whole, self._options, self._prefix = machine, options, prefix
-        self._machine = SubMap(machine, prefix) if prefix else machine
+    def __init__(self, keyspace: Keyspace) -> None:
+        machine = keyspace.machine
+        self._keyspace, self._whole, self._machine = keyspace, machine, keyspace.map
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
@@ -46,10 +42,7 @@ class ReadSet:
     @property
     def keys(self) -> Iterable[Hashable]:
         """The keys that were read individually. The keys of a sub-dict include its prefix."""
-        return map(self._full, self._seen) if self._prefix else self._seen
-
-    def _full(self, key: Hashable) -> Hashable:
-        return key_under(self._prefix, key) if self._prefix else key
+        return map(self._keyspace.full_key, self._seen)
 
     @property
     def checks(self) -> list[tuple[bytes, int | None]]:
@@ -84,17 +77,17 @@ class ReadSet:
         """Encode a key. Raises `EncodingError` if it can't be stored as a key."""
         seen = self._seen.get(key) if type(key) is str else None  # 1 and 1.0 are equal, but are encoded differently
         if seen is None:
-            return encoded_key(self._full(key), self._options)
+            return self._keyspace.encode(key)
         return seen if isinstance(seen, bytes) else seen.key
 
     def found(self, key: Hashable) -> bytes | None:
-        """Encode a key for a lookup. Returns None if the dict can't contain an equal key (see `found_key`)."""
-        return self.encoded(key) if type(key) is str else found_key(self._full(key), self._options)
+        """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
+        return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
 
     def everything(self) -> Mapping[Hashable, Item]:
         """Return a copy of the dict. All later reads use the same copy."""
         if self.copy is None:
-            if self._prefix:
+            if self._keyspace.prefix:
                 self.copy = in_insertion_order(self.page("", None, None))
             else:
                 self.copy = self._read(self._whole.copy)
@@ -104,7 +97,7 @@ class ReadSet:
     def count(self, present: Mapping[Hashable, bool]) -> int:
         """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
         whether the key now exists."""
-        if self._prefix:
+        if self._keyspace.prefix:
             copy = self.everything()
             return len(copy) + sum(there - (key in copy) for key, there in present.items())
         machine = self._machine
@@ -117,7 +110,7 @@ class ReadSet:
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
         """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
-        revision, found = pairs_in_order(self._whole, prefix, after, limit, reverse, self._prefix)
+        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
         same = revision == self.revision and self._whole.readable is self._readable
         if not same and (self._seen or self.whole):
             self.changed = self._compare() or []
@@ -147,5 +140,5 @@ class ReadSet:
         for key, seen in self._seen.items():
             present = self._machine.find(key)
             if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
-                keys.append(self._full(key))
+                keys.append(self._keyspace.full_key(key))
         return keys if keys or self.whole else None

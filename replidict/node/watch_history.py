@@ -431,11 +431,12 @@ class Cursor:
             self.wake()
 
 
-def from_elsewhere(revision: int, history: History) -> HistoryLost:
-    """Return the error for a reader that wants to resume from a revision that this cluster has not reached."""
+def from_elsewhere(revision: int, reached: int, history: History) -> HistoryLost:
+    """Return the error for a reader that wants to resume from a revision that this cluster had not reached. `reached`
+    is the cluster's revision at the time when that was noticed."""
     return HistoryLost(
-        f"revision {revision} is from another cluster, because this one is only at {history.newest}: begin with a "
-        "snapshot, or watch with resync=True",
+        f"revision {revision} is from another cluster or from the future, because this cluster was only at {reached} "
+        "when the watch began: begin with a snapshot, or watch with resync=True",
         history.oldest,
         history.newest,
     )

@@ -25,13 +25,16 @@ from replidict.machine.equality import place
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
-from replidict.node.calls import Steps, make_current, run, write
+from replidict.node.calls import Prepared
 from replidict.node.key_ranges import keys_in_order
+from replidict.node.keyspace import Keyspace
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, Operations
 from replidict.node.raft_node import RaftNode
 from replidict.node.reads import confirm
+from replidict.node.value_codec import ValueCodec
+from replidict.node.waiting import Waiter, run
 from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
@@ -39,7 +42,7 @@ from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import member_of
 from replidict.status import Status
 from replidict.storage.directory import remove
-from replidict.threads import Latch, Workers, clock
+from replidict.threads import Workers, clock
 from replidict.transport.admission import CLIENTS_MAX, Clients
 from replidict.version import Release
 
@@ -74,10 +77,10 @@ def changes_for(
         raise ValueError("watch a key or a prefix, not both")
     told = after = history.newest if request.after is None else request.after
     cursor = Cursor(history, Interest(key, request.prefix), lambda: woken.put(None), told)
-    ahead = Latch()  # set if this cluster never had the client's revision
+    reached: list[int] = []  # gets the cluster's revision if that is lower than the client's
 
     def on_ahead() -> None:
-        ahead.set()
+        reached.append(node.machine.revision)
         woken.put(None)
 
     if after > node.machine.revision:  # this node may just be lagging behind
@@ -85,8 +88,8 @@ def changes_for(
     try:
         yield EventsAnswer(request.id, told, True, [])
         while node.failure is None and waits():
-            if ahead.is_set:
-                raise from_elsewhere(after, history)
+            if reached:
+                raise from_elsewhere(after, reached[0], history)
             if (found := cursor.read()) is not None:
                 yield from _parts(request.id, found, plain)
                 cursor.passed(found)
@@ -186,7 +189,9 @@ class RequestHandler:
         self._node, self._clients, self._cluster, self._backups = node, clients, cluster, backups
         self._codec, self._directory, self._status = codec, directory, status
         self._options = node.engine.state.options
-        self._operations: Operations[Any, Any] = Operations(node, codec, self._options)
+        self._operations: Operations[Any, Any] = Operations(
+            node, Keyspace(node.machine, self._options), ValueCodec(codec, self._options)
+        )
         self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
         for left in directory.glob(f"{ASKED}*"):
             remove(left)  # an earlier process was killed during a backup
@@ -267,7 +272,7 @@ class RequestHandler:
         left = max(deadline - clock(), 0.0)
         match request:
             case msg.ListKeysRequest() if request.linearizable:
-                make_current(self._node, left)
+                run(self._node, Waiter.read_barrier, left)
                 if not self._put(client, replace(request, linearizable=False), deadline):
                     raise ReplidictError(NO_THREAD)
                 return
@@ -318,12 +323,18 @@ class RequestHandler:
             case msg.IncrementRequest():
                 return self._increment(request, left)
             case msg.DeleteRequest():
-                return self._held(request.id, self._operations.delete(decode_key(request.key), left))
+                return msg.ConditionAnswer(
+                    request.id, run(self._node, self._operations.delete, decode_key(request.key), left)
+                )
             case msg.DeletePrefixRequest():
-                count = write(self._node, cmd.DeletePrefix(request.prefix), len(request.prefix), left)
+                count = run(
+                    self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), left
+                )
                 return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
             case msg.BreakLockRequest():
-                return self._held(request.id, self._operations.break_lock(request.name, request.token, left))
+                return msg.ConditionAnswer(
+                    request.id, run(self._node, self._operations.break_lock, request.name, request.token, left)
+                )
             case msg.GetLocksRequest():
                 return msg.LocksAnswer(request.id, list(self._node.lock_infos()))
             case msg.GetLimitsRequest():
@@ -340,7 +351,7 @@ class RequestHandler:
         key = decode_key(request.key)
         encoded_key(key, self._options)  # raises an error for an invalid key
         if request.linearizable:
-            make_current(self._node, left)
+            run(self._node, Waiter.read_barrier, left)
         self._node.await_copy(left)
         item = self._node.machine.find(key)
         if item is None:
@@ -357,20 +368,18 @@ class RequestHandler:
     ) -> Answer:
         key, value = decode_key(request.key), decode(request.value)
         if if_absent:
-            return self._held(request.id, self._operations.add(key, value, modifiers, left))
+            return msg.ConditionAnswer(request.id, run(self._node, self._operations.add, key, value, modifiers, left))
         if if_revision is not None:
-            return self._held(request.id, self._operations.replace(key, value, if_revision, modifiers, left))
-        operation, size = self._operations.put(key, value, modifiers)
-        revision = write(self._node, operation, size, left)
+            return msg.ConditionAnswer(
+                request.id, run(self._node, self._operations.replace, key, value, if_revision, modifiers, left)
+            )
+        revision = run(self._node, Waiter.write, self._operations.put(key, value, modifiers), left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
-
-    def _held(self, number: int, steps: Steps[bool]) -> Answer:
-        return msg.ConditionAnswer(number, run(self._node, steps))
 
     def _increment(self, request: msg.IncrementRequest, left: float) -> Answer:
         key, by, default = decode_key(request.key), decode(request.by), decode(request.default)
         try:
-            total = run(self._node, self._operations.increment(key, by, default, left))
+            total = run(self._node, self._operations.increment, key, by, default, left)
         except (TypeError, OverflowError) as error:
             if isinstance(error, ReplidictError):
                 raise
@@ -384,7 +393,7 @@ class RequestHandler:
         return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
     def _check_entries(self, request: msg.CheckEntriesRequest, left: float) -> None:
-        make_current(self._node, left)
+        run(self._node, Waiter.read_barrier, left)
         for entry in msg.decode_entries(request.entries):
             key = decode_key(entry.key)
             item = self._node.machine.find(key)
@@ -405,7 +414,7 @@ class RequestHandler:
                 ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
                 writes.append(Modifiers(ttl_ms).expiring(cmd.Put(key, value)))
             operation = cmd.Transact([], writes)
-        revision = write(self._node, operation, len(request.entries), left)
+        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
     def _listed(self, request: msg.ListKeysRequest) -> Iterator[bytes]:
@@ -423,7 +432,7 @@ class RequestHandler:
             yield msg.EntriesAnswer(request.id, part)
 
     def _export(self, request: msg.ExportRequest, left: float) -> Iterator[Answer]:
-        make_current(self._node, left)
+        run(self._node, Waiter.read_barrier, left)
         machine = self._node.machine
         # Copy the keys and their deadlines together, in the node's thread, so that no command is applied in between.
         pairs, leases, now = self._node.look(

@@ -77,7 +77,7 @@ class AttachedAdmin:
 
     def __init__(self, node: AttachedCopy, patience: float) -> None:
         """`patience` is the timeout for requests that have none of their own, in seconds."""
-        self._node, self._timeout = node, patience
+        self.node, self._timeout = node, patience
 
     def hand_over(self, to: str | None, seconds: float) -> None:
         """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the host
@@ -125,7 +125,7 @@ class AttachedAdmin:
 
         If `lasting` is set, wait as long as the host keeps sending its status (rule 3).
         """
-        node, deadline = self._node, clock() + seconds
+        node, deadline = self.node, clock() + seconds
         if node.failure is not None:
             raise_copy(node.failure)
         if in_node_thread():
@@ -205,8 +205,8 @@ class SharedNode:
         self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
         self._log_throttle = LogThrottle(str(self.path))
         self._closing = False
-        self._node = self.bare_node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
-        """The copy of the dict, which may still be empty."""
+        self.node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
+        """The copy of the dict, which is loaded when it is first used."""
         self._begin()
         try:
             self._connect()
@@ -228,8 +228,8 @@ class SharedNode:
         self._ticker: Ticker | None = None
         self._log_writer = LogWriter()
         self._to_start = {"thread": True}  # popped once: by `_start` to start the thread, or by `close` to prevent that
-        self.futures = Futures(self._node, f"{OWN_THREADS}futures")
-        self.cluster = self.backups = AttachedAdmin(self._node, self._timeout)
+        self.futures = Futures(self.node, f"{OWN_THREADS}futures")
+        self.cluster = self.backups = AttachedAdmin(self.node, self._timeout)
 
     # -- the connection -----------------------------------------------------------------------------------------------
 
@@ -264,7 +264,7 @@ class SharedNode:
                     f"{self._timeout:g} s. If it was opened without share=True, give share=True there, too. If the "
                     "node is still loading, give a longer timeout"
                 )
-        return self._node.copy_timeout(self._timeout)
+        return self.node.copy_timeout(self._timeout)
 
     def _check(self, said: msg.FromHost) -> ValueError | ReplidictError | None:
         """Check the node's address and options. Errors that the caller should retry are returned, not raised:
@@ -425,22 +425,15 @@ class SharedNode:
     # -- for `ReplicatedDict` -----------------------------------------------------------------------------------------
 
     @property
-    def node(self) -> AttachedCopy:
-        """The copy of the dict. Reading this property waits until the copy is complete."""
-        if not self._node.copied:
-            self._node.await_copy()
-        return self._node
-
-    @property
     def address(self) -> str:
         """The last known address of the node."""
-        return self._node.engine.address
+        return self.node.engine.address
 
     def status(self) -> Status:
         """Return the last status that the node reported. Waits for the first report if there is none yet."""
-        if self._node.engine.standing is None:
-            self._node.await_report()
-        return self._node.status()
+        if self.node.engine.standing is None:
+            self.node.await_report()
+        return self.node.status()
 
     # -- the copy's thread --------------------------------------------------------------------------------------------
 
@@ -456,7 +449,7 @@ class SharedNode:
             return
         at_end_of_child(_close_open_nodes)
         self._waker = waker = Waker()
-        self._ticker = Ticker(self._node, waker, lambda error: None, self._release_resources, lambda: None)
+        self._ticker = Ticker(self.node, waker, lambda error: None, self._release_resources, lambda: None)
         try:
             self._log_writer.start()
             self._ticker.start()
@@ -469,8 +462,8 @@ class SharedNode:
         self.futures.finish()
         if self._waker is not None:
             self._waker.close()
-        if self._node.failure is not None:
-            self.stop_callbacks.tell(self._node.failure)
+        if self.node.failure is not None:
+            self.stop_callbacks.tell(self.node.failure)
 
     # -- closing ------------------------------------------------------------------------------------------------------
 
@@ -482,13 +475,13 @@ class SharedNode:
         self._closing = True
         can_wait = not in_own_thread()
         if self._to_start.pop("thread", False):
-            self._node.stop(ClosedError("this ReplicatedDict is closed: open another one on the same directory"))
+            self.node.stop(ClosedError("this ReplicatedDict is closed: open another one on the same directory"))
             self.futures.finish()
         ticker = self._ticker
         if ticker is not None:
             if can_wait:
                 self.futures.await_answers()
-                self._node.leases.end_all(REVOKE_TIMEOUT if self._node.engine.accepted else 0.0)
+                self.node.leases.end_all(REVOKE_TIMEOUT if self.node.engine.accepted else 0.0)
             ticker.stop()
         if can_wait:
             if ticker is not None:
@@ -512,7 +505,7 @@ class SharedNode:
     def _await_end(self) -> None:
         """If no other program is attached to the node process, wait until that process has released the directory."""
         unused, self._unused = self._unused, None
-        left, self._node.engine.left = self._node.engine.left, None
+        left, self.node.engine.left = self.node.engine.left, None
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):
@@ -539,7 +532,7 @@ class SharedNode:
             self._ticker.abandon()
         if self._waker is not None:
             self._waker.abandon()
-        self._node.restart_after_fork(self._wake)
+        self.node.restart_after_fork(self._wake)
         if not self._closing:
             self._begin()
 

@@ -93,7 +93,7 @@ def _apply(proposals: Proposals, write: Write, failure: ReplidictError) -> None:
 
 
 def _answer(write: Write, failure: ReplidictError) -> None:
-    write.error = failure
+    write.error, write.answered = failure, True
     write.done()
 
 

@@ -187,11 +187,11 @@ async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.Monk
     await a.set("x", 0)  # opens the session
     await a.barrier()
     loop = asyncio.get_running_loop()
-    [inbox] = a._calls._inboxes.values()
+    [inbox] = a._driver._inboxes.values()
     wake = loop.call_soon_threadsafe
 
     def counted(*args: Any, **kwargs: Any) -> asyncio.Handle:
-        woken.append(len(inbox._rung))
+        woken.append(len(inbox._woken))
         return wake(*args, **kwargs)
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
@@ -234,7 +234,7 @@ def test_any_number_of_loops(a: Async) -> None:
 
     def forgotten() -> bool:
         gc.collect()
-        return len(a._calls._inboxes) == 0
+        return len(a._driver._inboxes) == 0
 
     wait_until(forgotten, "the node's thread has finished its last step")
 

@@ -234,9 +234,9 @@ def test_a_candidate_is_cancelled_wherever_it_waits(d: Dict, how: How) -> None:
                 works.append("ends")
 
         standing = d.aio.run_as_leader("x", work)
-        standing._task.cancel()  # cancelled before it starts, because the test runs `_stand` itself
+        standing._task.cancel()  # cancelled before it starts, because the test runs `_campaign` itself
         await asyncio.wait([standing._task])
-        await standing._stand()
+        await standing._campaign()
         assert works == ["begins", "ends"]
 
     cancel_everywhere(how, candidate, 3, lambda: nothing_is_left(d))
@@ -296,19 +296,19 @@ async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
 
 
 @in_a_loop
-async def test_a_ring_ends_only_one_wait(d: Dict) -> None:
-    """If a coroutine sees that its bell has rung before its event loop wakes it, that ring does not end its next
+async def test_a_wake_up_ends_only_one_wait(d: Dict) -> None:
+    """If a coroutine sees that it was woken before its event loop resumes it, that wake-up does not end its next
     wait."""
-    bell = d.aio._calls.bell()
-    bell.ring()
-    assert await bell.wait()
-    waiting = asyncio.ensure_future(bell.wait(60))
+    waiter = d.aio._driver.waiter()
+    waiter.wake()
+    assert await waiter.wait()
+    waiting = asyncio.ensure_future(waiter.wait(60))
     for _ in range(5):
         await asyncio.sleep(0)
     assert not waiting.done()
-    bell.ring()
+    waiter.wake()
     assert await waiting
-    assert not await bell.wait(0.001)
+    assert not await waiter.wait(0.001)
 
 
 @in_a_loop

@@ -11,6 +11,7 @@ import operator
 import pickle
 from collections.abc import Callable, Iterator
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -36,7 +37,9 @@ from replidict import (
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, Codec, encode_key
 from replidict.machine.state_machine import StateMachine
+from replidict.node.keyspace import Keyspace
 from replidict.node.operations import PLAIN, Operations
+from replidict.node.value_codec import ValueCodec
 from tests.support.clusters import QUICK, Dict, wait_until
 from tests.support.concurrency import in_threads
 
@@ -271,8 +274,8 @@ def test_set_many_has_the_options_of_set(d: Dict) -> None:
             d.set_many({"x": 2}, **wrong)  # type: ignore[arg-type]
 
 
-def test_an_unknown_option_is_refused_with_the_known_ones(d: Dict) -> None:
-    """For `expire=`, `ex=` and the like, the error names `ttl=`. Errors name the public class, not an internal one."""
+def test_an_unknown_option_is_refused(d: Dict) -> None:
+    """`expire=`, `ex=` and the like raise `TypeError`. Errors name the public class, not an internal one."""
     wrong: Any = {"expire": 5}
     extra: Any = [5]
     calls: list[Callable[[], object]] = [
@@ -286,7 +289,7 @@ def test_an_unknown_option_is_refused_with_the_known_ones(d: Dict) -> None:
         lambda: asyncio.run(d.aio.set("a", 1, **wrong)),
     ]
     for call in calls:
-        with pytest.raises(TypeError, match=r"no argument expire=: ttl= is the number of seconds"):
+        with pytest.raises(TypeError, match=r"unexpected keyword argument 'expire'"):
             call()
     with pytest.raises(TypeError, match=r"^ReplicatedDict\.set\(\)"):
         d.set("a", 1, *extra)
@@ -656,11 +659,19 @@ def test_a_large_update_in_part(error: ReplidictError, said: str) -> None:
 
 
 def operations_of(
-    options: Options, clock: Callable[[], float] = lambda: 0.0, codec: Codec = DEFAULT_CODEC, **node: Any
-) -> Operations[str, int]:
-    """The operations of a node that has this clock and these attributes."""
-    simple: Any = SimpleNamespace(engine=SimpleNamespace(clock=clock), clock=clock, **node)
-    return Operations(simple, codec, options)
+    options: Options, clock: Callable[[], float] = lambda: 0.0, codec: Codec = DEFAULT_CODEC, **attributes: Any
+) -> Any:
+    """The operations of a node that has this clock and these attributes. Instead of submitting a write, they yield it
+    with its timeout, and the test sends them the result."""
+
+    def write(prepared, seconds):
+        return (yield prepared, seconds)
+
+    node: Any = SimpleNamespace(engine=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
+    operations = Operations[str, int](node, Keyspace(node.machine, options), ValueCodec(codec, options))
+    waiter = SimpleNamespace(node=node, write=write)
+    names = ("update", "pop", "popitem", "increment", "compare_and_set", "delete_many")
+    return SimpleNamespace(**{name: partial(getattr(operations, name), waiter) for name in names})
 
 
 def test_pop_has_one_timeout() -> None:

@@ -29,8 +29,9 @@ from replidict import (
     ReplicatedDict,
     Transaction,
 )
+from replidict.api import locks
 from replidict.api.leadership import next_pause
-from replidict.api.locks import give_back
+from replidict.node import waiting
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, cluster, node_of, standing_still, wait_until
 from tests.support.line_interrupts import interrupted
@@ -85,9 +86,10 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
         lock.acquire()
         held = lock.held
         assert held is not None
-        reached = interrupted(point, partial(give_back, held, 10), partial(give_back, held, 10))
+        release = partial(waiting.run, node_of(d), locks.release, held, 10)
+        reached = interrupted(point, release, release)
         assert d.locks() == ()
-        give_back(held, 10)
+        release()
         point += 1
     assert point > 10
 
@@ -384,7 +386,7 @@ def test_work_runs_in_one_process_at_a_time(nodes: list[Dict]) -> None:
 def test_work_that_outlasts_stop_loses_its_lock(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the work of a candidate does not end in time, `stop` calls the `on_lost` callbacks and releases the lock, for
     threads and for coroutines."""
-    monkeypatch.setattr(d, "_timeout", 0.1)
+    monkeypatch.setattr(d._core, "timeout", 0.1)
     called, leads = threading.Event(), threading.Event()
     led: list[Held] = []
 

@@ -15,6 +15,7 @@ import pytest
 
 from replidict import EncodingError, LockLost, NotCommitted, ReplicatedDict, TransactionConflict
 from replidict.aio.async_dict import commit
+from replidict.api.core import DictCore
 from replidict.api.transaction import Commit
 from replidict.testing import Cluster
 from tests.support.clusters import Dict
@@ -167,7 +168,7 @@ def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> D
     codec = Json()
     codec.decode = decode  # type: ignore[method-assign]
     other = ReplicatedDict.__new__(ReplicatedDict)
-    other._use(d._host, codec, d._options, timeout)
+    other._use(DictCore(d._host, codec, d._core.options, timeout))
     return other
 
 

@@ -27,8 +27,9 @@ from replidict import (
 )
 from replidict.api import streams
 from replidict.machine import commands as cmd
-from replidict.node import calls
+from replidict.node.calls import Prepared
 from replidict.node.key_ranges import pairs_in_order
+from replidict.node.waiting import Waiter
 from replidict.node.watch_history import Waiters
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
@@ -168,14 +169,14 @@ def test_a_job_ends_once(d: Dict, jobs: Queue[Any]) -> None:
 def test_a_job_that_was_lost_unnoticed_is_not_given_back(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the cluster has already given the job to another worker, `give_back` raises `LeaseLost`, and so does every
     later call."""
-    job, write = jobs.get(), calls.write
+    job, write = jobs.get(), Waiter.write
 
-    def write_too_late(node: Any, *arguments: Any) -> Any:
-        write(node, cmd.EndLeases([job._request.lease.id]), 16, 60)
-        return write(node, *arguments)
+    def write_too_late(waiter: Waiter, *arguments: Any) -> Any:
+        yield from write(waiter, Prepared(cmd.EndLeases([job._request.lease.id]), 16), 60)
+        return (yield from write(waiter, *arguments))
 
     with monkeypatch.context() as patch, pytest.raises(LeaseLost, match="job 1 was lost to another worker before"):
-        patch.setattr("replidict.api.queues.write", write_too_late)
+        patch.setattr(Waiter, "write", write_too_late)
         job.give_back(delay=3600)
     for again in (job.done, job.give_back):
         with pytest.raises(LeaseLost, match="was lost to another worker before"):
@@ -192,22 +193,22 @@ def test_the_end_of_a_job_can_be_repeated(
     """After `OutcomeUnknown`, `done` can be repeated, and does nothing if the first call has removed the job after all.
     The same applies to `give_back`, but not to one after the other. `late` means that the first command is applied only
     after the second call has begun."""
-    job, write, unanswered = jobs.get(), calls.write, list[Any]()
+    job, write, unanswered = jobs.get(), Waiter.write, list[Any]()
 
-    def write_without_answer(*arguments: Any) -> None:
+    def write_without_answer(waiter: Waiter, *arguments: Any) -> None:
         unanswered.append(arguments)
         raise OutcomeUnknown("no majority")
 
-    def write_both(*arguments: Any) -> Any:
-        write(*unanswered.pop())
-        return write(*arguments)
+    def write_both(waiter: Waiter, *arguments: Any) -> Any:
+        yield from write(waiter, *unanswered.pop())
+        return (yield from write(waiter, *arguments))
 
-    monkeypatch.setattr("replidict.api.queues.write", write_without_answer)
+    monkeypatch.setattr(Waiter, "write", write_without_answer)
     with pytest.raises(OutcomeUnknown):
         getattr(job, first)()
-    monkeypatch.setattr("replidict.api.queues.write", write_both if late else write)
+    monkeypatch.setattr(Waiter, "write", write_both if late else write)
     if not late:
-        write(*unanswered.pop())
+        job._core.run(write, *unanswered.pop())
     with nullcontext() if first == second else pytest.raises(LeaseLost):
         getattr(job, second)()
     assert not unanswered and not job.lost.is_set()
@@ -217,7 +218,7 @@ def test_the_end_of_a_job_can_be_repeated(
 def test_a_job_that_may_have_been_given_back_is_not_removed(jobs: Queue[Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """If the outcome of `give_back` is unknown, the end of the `with` block gives the job back, too."""
     with jobs.get() as job, monkeypatch.context() as patched:
-        patched.setattr("replidict.api.queues.write", Mock(side_effect=OutcomeUnknown("no majority")))
+        patched.setattr(Waiter, "write", Mock(side_effect=OutcomeUnknown("no majority")))
         with pytest.raises(OutcomeUnknown):
             job.give_back()
     assert jobs.get(timeout=60).value == "x"
@@ -353,7 +354,7 @@ def test_followers_on_all_nodes_see_each_entry_once(tmp_path: Path) -> None:
 def test_a_follower_that_reads_an_entry_early_is_woken_for_the_next(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A follower can read an entry before the node looks for followers to wake. It is still woken for the next one."""
     stream, woken, taken = d.stream("s/"), threading.Event(), list[Any]()
-    reader = streams.EntryReader(d, stream._prefix, None, woken.set)
+    reader = streams.EntryReader(d._core, stream._prefix, None, woken.set)
     find = Waiters.find
 
     def read_first(waiters: Waiters, changes: Any, number: int) -> None:

@@ -123,7 +123,7 @@ def test_without_a_majority(replidict_cluster: Cluster) -> None:
     started = time.monotonic()
     assert not storage.check()
     assert not asyncio.run(AsyncReplidictStorage(d=d).check())
-    assert time.monotonic() - started < d._timeout, "a check must not wait as long as a write does"
+    assert time.monotonic() - started < d._core.timeout, "a check must not wait as long as a write does"
     with pytest.raises(StorageError):
         storage.incr("alice", 60)
     assert [client.get("/").status_code for _ in range(2)] == [200, 429]

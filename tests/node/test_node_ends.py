@@ -14,8 +14,9 @@ import pytest
 from replidict import ClosedError, NotCommitted, ReplicatedDict, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from replidict.node.calls import write
+from replidict.node.calls import Prepared
 from replidict.node.proposals import Proposals
+from replidict.node.waiting import Waiter, run
 from replidict.threads import Call
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
@@ -45,7 +46,7 @@ def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseE
     d["k"] = 1
     assert d.submit("other", 1).result(10) == 2
     with pytest.raises(StorageError, match=error.__name__):
-        write(d._host.node, cmd.CompareAndSet(encode_key("k"), b"1.0", b"2"), 1, 10)
+        run(d._host.node, Waiter.write, Prepared(cmd.CompareAndSet(encode_key("k"), b"1.0", b"2"), 1), 10)
     wait_until(lambda: d.status().role == "stopped", "it says so")
     for call in (lambda: d["k"], lambda: len(d), lambda: d.set("k", 3), lambda: d.get("k", linearizable=True)):
         with pytest.raises(StorageError, match="has stopped"):

@@ -13,12 +13,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from replidict.api import transaction
-from replidict.api.transaction import Transaction
+from replidict.api.transaction import Transaction, TransactionState
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode
 from replidict.machine.state_machine import StateMachine
+from replidict.node.keyspace import Keyspace
 from replidict.node.proposals import Write
+from replidict.node.value_codec import ValueCodec
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
@@ -90,7 +91,9 @@ class Teller:
             self._later()
             return
         self._count += 1
-        t: T = Transaction(machine.node, DEFAULT_CODEC, machine.cluster.options)
+        node, options = machine.node, machine.cluster.options
+        state = TransactionState(node, Keyspace(node.machine, options), ValueCodec(DEFAULT_CODEC, options))
+        t: T = Transaction(state)
         bodies: list[Callable[[T], None]] = [
             self._open,
             self._transfer,
@@ -100,7 +103,7 @@ class Teller:
             self._stand,
         ]
         self._rng.choices(bodies, [1, 6, 3, 1, 3, 1])[0](t)
-        operation, size = transaction.prepared(t).operation()
+        operation, size = state.command().operation()
         if not operation.writes:
             self._later()
             return

@@ -6,7 +6,7 @@ from replidict.errors import LockLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.node.leases import milliseconds
-from replidict.node.locks import LockRequest, RequestState, Wanted
+from replidict.node.locks import LockRequest, LockSpec, RequestState
 from replidict.node.proposals import Write
 from replidict.protocol.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
@@ -27,9 +27,9 @@ def _set(machine: Machine, key: str, ttl: float) -> None:
 def _ask(machine: Machine, name: str, ttl: float) -> LockRequest:
     assert machine.node is not None
     machine.node.locks.holder = machine.address
-    wanted = Wanted(name, ttl, False, 0, "")
-    request = machine.node.locks.request(wanted, lambda: None)
-    machine.node.locks.ask(request, wanted, True)
+    spec = LockSpec(name, ttl, False, 0, "")
+    request = machine.node.locks.request(spec, lambda: None)
+    machine.node.locks.ask(request, spec, True)
     return request
 
 

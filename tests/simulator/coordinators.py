@@ -19,7 +19,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.node.leases import HeldLease, milliseconds
 from replidict.node.local_node import LocalNode
-from replidict.node.locks import LockRequest, RequestState, Wanted
+from replidict.node.locks import LockRequest, LockSpec, RequestState
 from replidict.node.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
@@ -111,7 +111,7 @@ class Coordinator:
             return
         name, permits = self._rng.choice(NAMES)
         shared = name == "shared" and self._rng.random() < 0.5
-        wanted = Wanted(name, self._rng.choice(TTLS), shared, permits, "")
+        spec = LockSpec(name, self._rng.choice(TTLS), shared, permits, "")
         told = False
 
         def woken() -> None:
@@ -120,8 +120,8 @@ class Coordinator:
                 told = True
                 self._checks.told(self._machine, request, shared=shared, permits=permits)
 
-        self._request = request = node.locks.request(wanted, woken)
-        node.locks.ask(request, wanted, self._rng.random() < 0.8)
+        self._request = request = node.locks.request(spec, woken)
+        node.locks.ask(request, spec, self._rng.random() < 0.8)
 
     def _fence(self, node: LocalNode) -> None:
         """Write with the token of the current lock, which may have been lost."""

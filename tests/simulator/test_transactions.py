@@ -9,8 +9,7 @@ from unittest import mock
 
 import pytest
 
-from replidict.api import transaction
-from replidict.api.transaction import Commit, Transaction
+from replidict.api.transaction import Commit, TransactionState
 from replidict.machine import transactions
 from replidict.machine.equality import place
 from replidict.machine.key_map import KeyMap
@@ -30,18 +29,18 @@ def test_transactions_hold_under_faults() -> None:
     assert done > 100 and conflicts > 0
 
 
-prepared = transaction.prepared
+command = TransactionState.command
 store_all = KeyMap.store_all
 
 
-def without_a_read(t: Transaction[Any, Any]) -> Commit:
-    commit = prepared(t)
+def without_a_read(state: TransactionState) -> Commit:
+    commit = command(state)
     commit.checks = commit.checks[:1]
     return commit
 
 
-def without_the_whole(t: Transaction[Any, Any]) -> Commit:
-    commit = prepared(t)
+def without_the_whole(state: TransactionState) -> Commit:
+    commit = command(state)
     commit.whole = None
     return commit
 
@@ -54,8 +53,8 @@ def by_presence(op: Any, items: Mapping[Any, Any], revision: int) -> list[bytes]
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "checks are evaluated": (transactions, "conflicts", lambda *ignored: None),
     "checks are evaluated by revision": (transactions, "conflicts", by_presence),
-    "each read is recorded": (transaction, "prepared", without_a_read),
-    "a phantom is seen": (transaction, "prepared", without_the_whole),
+    "each read is recorded": (TransactionState, "command", without_a_read),
+    "a phantom is seen": (TransactionState, "command", without_the_whole),
     "a transaction is not split": (KeyMap, "store_all", lambda self, pairs: store_all(self, pairs[:1])),
 }
 

@@ -10,20 +10,22 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn
 
 from typing_extensions import override
 
 from replidict.aio.async_dict import AsyncDict
-from replidict.aio.calls import Calls
-from replidict.api.internals import Internals
+from replidict.aio.waiting import Driver, Inbox, TaskWaiter
+from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
-from replidict.node.calls import Returned, Steps
+from replidict.node.calls import Prepared
+from replidict.node.local_node import LocalNode
 from replidict.node.raft_node import RaftNode
-from replidict.server.open_node import OpenNode
+from replidict.node.waiting import Steps
+from replidict.status import Status
 from replidict.testing.simulator.loop import Loop, Trace, Violation
 from replidict.testing.simulator.machine import Machine
 
@@ -36,16 +38,33 @@ TIMEOUT = 10.0
 """The default timeout of calls, in seconds. It is the same as for `ReplicatedDict`."""
 
 
-class _OpenSimulatedNode:
-    """Stands in for an `OpenNode`. Has only the attributes that plain reads and coroutines need."""
+def _not_simulated(*arguments: object, **named: object) -> NoReturn:
+    raise RuntimeError("members, backups and the end of a node are not simulated: a workload reads, writes and waits")
+
+
+class _SimulatedHost:
+    """The `Host` of a simulated node. It supports only what plain reads and coroutines need."""
 
     def __init__(self, node: RaftNode) -> None:
-        self.node = self.bare_node = node
-        self.status, self.address = node.status, node.engine.address
+        self.node, self.address = node, node.engine.address
+
+    def status(self) -> Status:
+        """Return the status of the node."""
+        return self.node.status()
+
+    def _unsupported(self) -> NoReturn:
+        _not_simulated()
+
+    path = futures = cluster = backups = stop_callbacks = property(_unsupported)
+    close = close_unreferenced = _unsupported
 
 
 def _waits(*arguments: object, **named: object) -> NoReturn:
     raise RuntimeError("nothing waits in a simulation but coroutines: use the dict that the workload is given")
+
+
+class _SimulatedCore(DictCore[Any, Any]):
+    run = _waits
 
 
 class SimulatedDict(ReplicatedDict[Any, Any]):
@@ -55,12 +74,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     """
 
     def __init__(self, node: RaftNode) -> None:
-        self._use(cast(OpenNode, _OpenSimulatedNode(node)), DEFAULT_CODEC, node.engine.state.options, TIMEOUT)
-
-    @override
-    def _run(self, steps: Steps[Returned]) -> Returned:
-        steps.close()
-        _waits()
+        self._use(_SimulatedCore(_SimulatedHost(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
 
     set = submit = transaction = transact = lease = lock = semaphore = queue = run_as_leader = watch = _waits
     barrier = wait_ready = members = add_peer = remove_peer = transfer_leadership = backup = close = _waits
@@ -72,30 +86,37 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
 
     @override
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {len(self)} keys on {self._host.node.engine.address}>"
+        return f"<{type(self).__name__} of {len(self)} keys on {self._host.address}>"
 
 
-class _NotedCalls(Calls):
+class _TracingWaiter(TaskWaiter):
     """Records each write of a program, and its result, in the trace."""
 
-    def __init__(self, d: Internals[Any, Any], trace: Trace, name: str) -> None:
-        super().__init__(d)
-        self._trace, self._name = trace, name
+    def __init__(self, node: LocalNode, inbox: Inbox, note: Callable[[str, str], None]) -> None:
+        super().__init__(node, inbox)
+        self._note = note
 
     @override
-    async def write(
-        self, operation: cmd.Operation, size: int, seconds: float, before: cmd.Operation | None = None
-    ) -> cmd.Result:
-        what = _described(operation)
-        self._trace.note(self._name, "asks", what)
+    def write(self, prepared: Prepared, seconds: float) -> Steps[cmd.Result]:
+        what = _described(prepared.operation)
+        self._note("asks", what)
         try:
-            result = await super().write(operation, size, seconds, before)
+            result = yield from super().write(prepared, seconds)
         except ReplidictError as error:
-            self._trace.note(self._name, "failed", f"{what}: {type(error).__name__}")
+            self._note("failed", f"{what}: {type(error).__name__}")
             raise
-        told = f": {result}" if isinstance(result, int | None) else ""
-        self._trace.note(self._name, "done", what + told)
+        self._note("done", what + (f": {result}" if isinstance(result, int | None) else ""))
         return result
+
+
+class _TracingDriver(Driver):
+    def __init__(self, core: DictCore[Any, Any], note: Callable[[str, str], None]) -> None:
+        super().__init__(core)
+        self._note = note
+
+    @override
+    def waiter(self) -> TaskWaiter:
+        return _TracingWaiter(self.core.node, self._inbox(), self._note)
 
 
 def _described(operation: Any) -> str:
@@ -106,17 +127,12 @@ def _described(operation: Any) -> str:
     return type(operation).__name__ + (f" {brief(decode_key(key))}" if isinstance(key, bytes) else "")
 
 
-async def _not_simulated(*arguments: object, **named: object) -> NoReturn:
-    raise RuntimeError("members, backups and the end of a node are not simulated: a workload reads, writes and waits")
-
-
 class ProgramDict(AsyncDict[Any, Any]):
     """The dict that `simulate` passes to a workload."""
 
     def __init__(self, node: RaftNode, trace: Trace, name: str) -> None:
-        d = SimulatedDict(node)
-        super().__init__(d)
-        self._calls = _NotedCalls(d, trace, name)
+        super().__init__(SimulatedDict(node))
+        self._driver = _TracingDriver(self._core, partial(trace.note, name))
 
     members = add_peer = remove_peer = transfer_leadership = backup = close = _not_simulated
 

@@ -1,0 +1,189 @@
+"""`DictCore`: what an open dict shares with its asyncio interface, locks, queues, watches and transactions."""
+
+from __future__ import annotations
+
+import os
+import warnings
+import weakref
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Protocol, TypeAlias, TypeVar
+
+from typing_extensions import override
+
+from replidict.machine.codec import Codec
+from replidict.node.arguments import seconds_of
+from replidict.node.backups import Backup
+from replidict.node.calls import is_current, is_recent
+from replidict.node.futures import Futures
+from replidict.node.keyspace import Keyspace
+from replidict.node.local_node import LocalNode
+from replidict.node.operations import Operations
+from replidict.node.value_codec import ValueCodec
+from replidict.node.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter, is_loading
+from replidict.options import Options
+from replidict.protocol.peer_messages import AddMember, RemoveMember
+from replidict.server.open_node import StopCallbacks
+from replidict.status import Member, Status
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+D = TypeVar("D")
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
+    Pairs: TypeAlias = SupportsKeysAndGetItem[K, V] | Iterable[tuple[K, V]]
+
+ABSENT: Any = object()
+"""The default of `pop` if the caller gives none."""
+
+
+class MemberAdmin(Protocol):
+    """Lists and changes the members of a cluster. `seconds` is the timeout."""
+
+    def members(self) -> tuple[Member, ...]:
+        """Return all members."""
+
+    def change(self, change: AddMember | RemoveMember, seconds: float) -> None:
+        """Add or remove a member, and wait until the change is committed."""
+
+    def hand_over(self, to: str | None, seconds: float) -> None:
+        """Transfer leadership to the voter `to`, or to any voter if `to` is None."""
+
+
+class BackupMaker(Protocol):
+    """Makes backups of a node."""
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a backup to a new file."""
+
+
+class Host(Protocol):
+    """What runs a dict's copy: an `OpenNode`, a `SharedNode`, or the simulator. Reading an attribute never blocks."""
+
+    @property
+    def node(self) -> LocalNode:
+        """This process's copy of the dict. It may not be readable yet."""
+
+    @property
+    def address(self) -> str:
+        """The node's address."""
+
+    @property
+    def path(self) -> Path:
+        """The node's directory."""
+
+    @property
+    def futures(self) -> Futures:
+        """The writes that were made with `submit`."""
+
+    @property
+    def cluster(self) -> MemberAdmin:
+        """Lists and changes the members."""
+
+    @property
+    def backups(self) -> BackupMaker:
+        """Makes backups."""
+
+    @property
+    def stop_callbacks(self) -> StopCallbacks:
+        """The functions to call if the node stops because of an error."""
+
+    def status(self) -> Status:
+        """Return the status of the node."""
+
+    def close(self) -> None:
+        """Stop the node, or detach from it."""
+
+    def close_unreferenced(self) -> None:
+        """Like `close`, but warn that the program has not closed the dict."""
+
+
+class DictCore(Generic[K, V]):
+    """The state of one open dict or sub-dict. The node stays open as long as something refers to its core."""
+
+    def __init__(
+        self, host: Host, codec: Codec, options: Options, timeout: float, keyspace: Keyspace | None = None
+    ) -> None:
+        """`keyspace` defaults to the whole dict."""
+        self.host, self.node, self.options, self.timeout = host, host.node, options, timeout
+        self.keyspace = keyspace or Keyspace(self.node.machine, options)
+        self.codec = ValueCodec(codec, options)
+        self.operations = Operations[K, V](self.node, self.keyspace, self.codec)
+        self.parent: DictCore[Any, V] | None = None
+        """For a sub-dict, the core that it was made from. This reference keeps the node open."""
+
+    @classmethod
+    def owning(cls, host: Host, codec: Codec, options: Options, timeout: float) -> DictCore[K, V]:
+        """Return the core of a newly opened dict. The host is closed when the core is garbage-collected."""
+        core = cls(host, codec, options, timeout)
+        core.node.patience = timeout
+        # When the interpreter exits, `open_node` and `shared_node` close all nodes that are still open.
+        weakref.finalize(core, host.close_unreferenced).atexit = False
+        return core
+
+    def sub(self, prefix: str) -> DictCore[str, V]:
+        """Return the core of a sub-dict."""
+        core: DictCore[Any, V] = type(self)(
+            self.host, self.codec.codec, self.options, self.timeout, self.keyspace.sub(prefix)
+        )
+        core.parent = self
+        return core
+
+    def seconds(self, timeout: float | None) -> float:
+        """Validate the `timeout` of a call, and return it. None stands for the dict's timeout."""
+        return self.timeout if timeout is None else seconds_of(timeout, "timeout")
+
+    def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
+        """Run the generator `steps(waiter, *arguments)` in this thread, and return its result."""
+        waiter = ThreadWaiter(self.node)
+        return waiter.run(steps(waiter, *arguments))
+
+    def await_loaded(self) -> None:
+        """Block until an attached process has received its copy. Coroutines use `Waiter.until_loaded` instead."""
+        if is_loading(self.node):
+            self.node.await_copy()
+
+    def wait_before_read(
+        self, linearizable: bool, max_staleness: float | None, timeout: float | None
+    ) -> Callable[[Waiter], Steps[None]] | None:
+        """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
+        seconds, node = self.seconds(timeout), self.node  # validate the timeout even if nothing has to wait
+        if linearizable:
+            is_fresh = is_current(node)
+        else:
+            is_fresh = max_staleness is None or is_recent(node, seconds_of(max_staleness, "max_staleness"))
+        if is_fresh and node.copied:
+            return None
+        return partial(Waiter.until_readable if is_fresh else Waiter.read_barrier, seconds=seconds)
+
+
+class HasCore(Protocol[V]):
+    """A dict, or an object that belongs to one."""
+
+    _core: DictCore[Any, V]
+
+
+def warn_of_attribute(d: object, name: str) -> None:
+    """Warn a program that assigns to an attribute of a dict, but means an argument of the constructor."""
+    # A subclass may use these names for its own attributes.
+    if name in ("codec", "options", "timeout") and type(d).__module__.startswith("replidict."):
+        text = f"{name}= is an argument of ReplicatedDict: an attribute with this name changes nothing"
+        warnings.warn(text, UserWarning, stacklevel=3)
+
+
+class Unpicklable:
+    """Makes `copy.copy`, `copy.deepcopy` and `pickle` raise a `TypeError` that says what to do instead. For
+    objects that belong to this process's node."""
+
+    _instead: ClassVar[str]
+    """The end of the error message: what to do instead."""
+
+    @override
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError(
+            f"this {type(self).__name__} belongs to the node of this process, and can't be copied, pickled or sent to "
+            f"another process: {self._instead}"
+        )
