@@ -4,7 +4,8 @@ Rules:
 
 1. The leader raises the level with a command, once every other member (including learners) has answered the leader in
    the current term and runs a release that supports the new level. For level 2, no answers are needed, because every
-   release that can join a cluster supports that level (`version.OLDEST`).
+   release that can join a cluster supports that level (`version.OLDEST`). In a cluster that has just been founded, it
+   is enough that all founders are connected. The level then rises before the first write, which `custom_codec` needs.
 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
    level allows. So in every log, the entry that raised the level comes before any command that needs it.
 3. Once a node's file is marked with a level (see `storage.schema`), the node refuses and disconnects peers whose
@@ -90,7 +91,8 @@ class FeatureLevel:
             return
         peers = engine.peers.values()
         level = OLDEST.level
-        if all(peer.connected and engine.replication.rounds.answered.get(peer, 0) for peer in peers):
+        just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
+        if all(peer.connected and (just_founded or engine.replication.rounds.answered.get(peer, 0)) for peer in peers):
             level = min([self.release.level, *(_known(peer).level for peer in peers)])
         if level > engine.machine.level and self._proposed != (engine.state.term, level):
             self._proposed = (engine.state.term, level)
