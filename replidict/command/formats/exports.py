@@ -19,7 +19,7 @@ from replidict.command.formats.strict import exact_float, unique_members
 from replidict.command.formats.tagged import from_tagged, to_tagged
 from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
 from replidict.errors import EncodingError, brief
-from replidict.machine.codec import decode
+from replidict.machine.codec import LABEL, decode, decode_key, value_of
 from replidict.protocol import client_messages as msg
 
 MARK = "replidict_export"
@@ -31,7 +31,10 @@ _write_json = json.JSONEncoder(allow_nan=False).encode
 
 
 def line_of(entry: msg.EncodedEntry) -> str:
-    """Return this entry as a line of an export."""
+    """Return this entry as a line of an export. Raises `DecodingError` for a value of a custom codec that the node does
+    not have, because no `import` could read it."""
+    if entry.value is not None and entry.value.startswith(LABEL):
+        value_of(decode, decode_key(entry.key), entry.value)
     try:
         key, value = (to_tagged(decode(data)) for data in (entry.key, entry.value or b""))
     except EncodingError:  # this machine lacks a time zone, or a later release wrote the value
