@@ -47,6 +47,7 @@ nav:
       - coordination.md
       - asyncio.md
       - Several processes: processes.md
+      - busy-programs.md
       - errors.md
       - logging.md
       - testing.md
@@ -88,7 +89,7 @@ plugins:
         python:
           paths: [.]
           options:
-            extensions: [docs/_griffe/example_sections.py]
+            extensions: [docs/_griffe/example_sections.py, docs/_griffe/internal_constructors.py]
             docstring_style: google
             docstring_options: { warn_unknown_params: true }
             heading_level: 2
@@ -97,6 +98,7 @@ plugins:
             filters: ["!^_"]
             merge_init_into_class: true
             separate_signature: true
+            show_bases: false # most are internal
             show_root_heading: true
             show_root_full_path: false
             show_signature_annotations: true
