@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Protocol, Ty
 from typing_extensions import override
 
 from replidict.machine.codec import Codec
+from replidict.machine.custom_codec import labelled
 from replidict.node.arguments import seconds_of
 from replidict.node.backups import Backup
 from replidict.node.calls import is_current, is_recent
@@ -110,7 +111,7 @@ class DictCore(Generic[K, V]):
         """`keyspace` defaults to the whole dict."""
         self.host, self.node, self.options, self.timeout = host, host.node, options, timeout
         self.keyspace = keyspace or Keyspace(self.node.machine, options)
-        self.codec = ValueCodec(codec, options)
+        self.codec = ValueCodec(labelled(codec, self.node.machine.is_fully_labelled), options)
         self.operations = Operations[K, V](self.node, self.keyspace, self.codec)
         self.parent: DictCore[Any, V] | None = None
         """For a sub-dict, the core that it was made from. This reference keeps the node open."""

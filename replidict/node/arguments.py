@@ -14,7 +14,7 @@ from types import CoroutineType, GeneratorType
 from typing import Any
 
 from replidict.errors import EncodingError, brief
-from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key
+from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, Options
 from replidict.security import TLS, Security, Strings, checked_address, is_same, security_for
@@ -153,11 +153,9 @@ def _short_enough(data: bytes, options: Options) -> bytes:
 def encoded_value(value: object, codec: Codec, options: Options) -> bytes:
     """Encode a value. Raises `EncodingError` if it can't be stored or is too large."""
     data = codec.encode(value)
-    if type(data) is not bytes:
-        raise EncodingError(f"codec= must return bytes, but returned {type(data).__name__}")
-    if len(data) > options.max_value_bytes:
+    if len(data) > options.max_value_bytes and (size := len(without_label(data))) > options.max_value_bytes:
         raise EncodingError(
-            f"a value of {len(data)} bytes, encoded, is larger than "
+            f"a value of {size} bytes, encoded, is larger than "
             f"Options(max_value_bytes={options.max_value_bytes}): split it, or store it elsewhere"
         )
     return data
@@ -208,7 +206,7 @@ def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], cod
             encoded = codec.encode(pair[1])
         except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
             continue
-        if encoded == data:
+        if without_label(encoded) == without_label(data):
             raise TypeError(
                 f"{brief(pair)} is a key with its value, as scan() and items() return them, so nothing was removed: "
                 "give delete_many() only the keys, [key for key, _ in pairs]"

@@ -42,7 +42,7 @@ from replidict.server import open_node
 from replidict.server.attached_processes import NodeProcess
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.open_node import OpenNode
-from replidict.storage.directory import Directory, InUseError, member_of
+from replidict.storage.directory import Directory, InUseError, absolute, member_of
 from replidict.threads import clock
 from replidict.transport import unix
 from replidict.transport.framing import frame
@@ -135,7 +135,7 @@ def _ask(path: str | os.PathLike[str], message: msg.Leave | msg.GiveWay) -> tupl
     """Send a message to the process that runs the node. Returns its answer and any file descriptors sent with it. Both
     are empty if there is no such process."""
     if sys.platform != "win32":
-        with suppress(OSError), unix.call(Path(path).absolute()) as sock:
+        with suppress(OSError), unix.call(absolute(path)) as sock:
             sock.settimeout(GIVE_WAY_WITHIN)
             sock.sendall(frame(msg.encode(message)))
             reply, descriptors, *_ = socket.recv_fds(sock, 4096, 2)

@@ -21,6 +21,7 @@ from replidict.errors import HistoryLost, NotCommitted, ReadTimeout, ReplidictEr
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
+from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import place
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
@@ -40,6 +41,7 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import member_of
+from replidict.server.codec_relay import RelayedCodec
 from replidict.status import Status
 from replidict.storage.directory import remove
 from replidict.threads import Workers, clock
@@ -187,6 +189,8 @@ class RequestHandler:
     ) -> None:
         """`directory` is the node's directory, and `status` returns the node's status."""
         self._node, self._clients, self._cluster, self._backups = node, clients, cluster, backups
+        if not isinstance(codec, RelayedCodec):  # the programs behind a relay handle the labels
+            codec = labelled(codec, node.machine.is_fully_labelled)
         self._codec, self._directory, self._status = codec, directory, status
         self._options = node.engine.state.options
         self._operations: Operations[Any, Any] = Operations(

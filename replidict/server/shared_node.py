@@ -34,6 +34,7 @@ from replidict.node.futures import Futures
 from replidict.node.local_node import Ticker, Waker
 from replidict.operating_system import user_id
 from replidict.options import NO_NETWORK, Options
+from replidict.paths import expand_home
 from replidict.protocol import attach_messages as msg
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
@@ -103,7 +104,7 @@ class AttachedAdmin:
 
     def make(self, path: str | os.PathLike[str]) -> Backup:
         """Have the host write a backup to this path."""
-        target = os.fspath(Path(path).absolute())
+        target = os.fspath(expand_home(path).absolute())
         said = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
         if said is None or said.backup is None:
             raise ReplidictError(

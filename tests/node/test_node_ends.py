@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -12,47 +10,28 @@ from unittest.mock import Mock, patch
 import pytest
 
 from replidict import ClosedError, NotCommitted, ReplicatedDict, StorageError
-from replidict.machine import commands as cmd
-from replidict.machine.codec import encode_key
-from replidict.node.calls import Prepared
 from replidict.node.proposals import Proposals
-from replidict.node.waiting import Waiter, run
 from replidict.threads import Call
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
 
 
-class Codec:
-    """A codec that raises `error()` when a node's thread decodes a value."""
-
-    def __init__(self, error: Callable[[], BaseException] | None = None) -> None:
-        self._error = error
-
-    def encode(self, value: Any, /) -> bytes:
-        return json.dumps(value).encode()
-
-    def decode(self, data: bytes, /) -> Any:
-        if self._error is not None and threading.current_thread().name.startswith("replidict "):
-            raise self._error()
-        return json.loads(data)
-
-
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
 def test_what_is_raised_in_apply_ends_the_node(tmp_path: Path, error: type[BaseException]) -> None:
     """The write is not acknowledged, the node stops and says so, and `close` returns. If the error does not occur when
-    the node is opened again, it has the write (promises 5 and 8). The command is one that release 0.1.0 writes: to
-    apply it, every node runs the program's codec."""
-    d = ReplicatedDict[str, Any](tmp_path, codec=Codec(error))
+    the node is opened again, it has the write (promises 5 and 8)."""
+    d = ReplicatedDict[str, Any](tmp_path)
     d["k"] = 1
     assert d.submit("other", 1).result(10) == 2
-    with pytest.raises(StorageError, match=error.__name__):
-        run(d._host.node, Waiter.write, Prepared(cmd.CompareAndSet(encode_key("k"), b"1.0", b"2"), 1), 10)
+    failing = patch("replidict.machine.state_machine.equal", side_effect=error)
+    with failing, pytest.raises(StorageError, match=error.__name__):
+        d.compare_and_set("k", 1.0, 2)
     wait_until(lambda: d.status().role == "stopped", "it says so")
     for call in (lambda: d["k"], lambda: len(d), lambda: d.set("k", 3), lambda: d.get("k", linearizable=True)):
         with pytest.raises(StorageError, match="has stopped"):
             call()
     d.close()
-    with ReplicatedDict[str, Any](tmp_path, codec=Codec()) as there:
+    with ReplicatedDict[str, Any](tmp_path) as there:
         assert there["k"] == 2
 
 
