@@ -10,18 +10,69 @@ Rules:
 from __future__ import annotations
 
 import heapq
-from enum import IntEnum
+from collections.abc import Iterable, Iterator
 
 LATEST = 2**62
 """The clock's maximum value, in milliseconds. Deadlines are capped at this value."""
 
 
-class Kind(IntEnum):
-    """The kinds of objects that can have a deadline."""
+class Deadlines:
+    """The deadlines of one kind of object. Each object is identified by a number."""
 
-    KEY = 0
-    LEASE = 1
-    JOB = 2
+    def __init__(self) -> None:
+        self.entries: dict[int, tuple[int, int]] = {}
+        """Maps the number of each object to its deadline and its number."""
+        self._heap: list[tuple[int, int]] = []  # also contains stale tuples, which are no longer in `entries`
+
+    def get(self, number: int) -> int | None:
+        """Return an object's deadline, or None if it has none. Thread-safe."""
+        entry = self.entries.get(number)
+        return None if entry is None else entry[0]
+
+    def set(self, number: int, deadline: int | None) -> None:
+        """Set or remove a deadline."""
+        if deadline is None:
+            self.entries.pop(number, None)
+        else:
+            entry = self.entries[number] = (min(deadline, LATEST), number)
+            heapq.heappush(self._heap, entry)
+        self._limit_stale()
+
+    def remove_all(self, numbers: Iterable[int]) -> None:
+        """Remove the deadlines of those objects that have one."""
+        for number in filter(self.entries.__contains__, numbers):
+            del self.entries[number]
+        self._limit_stale()
+
+    def _limit_stale(self) -> None:
+        """Rebuild the heap while that is still faster than skipping its stale tuples."""
+        if len(self._heap) > len(self.entries) * 5 // 4 + 64:
+            heap = list(self.entries.values())
+            heapq.heapify(heap)
+            self._heap = heap
+
+    def earliest(self) -> int | None:
+        """Return the earliest deadline, or None."""
+        heap = self._heap
+        while heap and self.entries.get(heap[0][1]) is not heap[0]:
+            heapq.heappop(heap)
+        return heap[0][0] if heap else None
+
+    def lower_bound(self) -> int:
+        """Return a time before which there is no deadline. Thread-safe."""
+        first = self._heap[:1]
+        return first[0][0] if first else LATEST
+
+    def due(self, milliseconds: int) -> Iterator[tuple[int, int]]:
+        """Yield the deadlines up to this time in order, each with its object's number. Nothing may change meanwhile."""
+        heap = self._heap
+        candidates = [(heap[0], 0)] if heap else []  # in a heap, no tuple is earlier than its parent
+        while candidates and candidates[0][0][0] <= milliseconds:
+            entry, index = heapq.heappop(candidates)
+            if self.entries.get(entry[1]) is entry:
+                yield entry
+            for child in range(2 * index + 1, min(2 * index + 3, len(heap))):
+                heapq.heappush(candidates, (heap[child], child))
 
 
 class ClusterClock:
@@ -29,49 +80,36 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self.now = 0
-        self.deadlines: dict[tuple[Kind, int], int] = {}
-        self._heap: list[tuple[int, Kind, int]] = []  # may contain stale entries that are not in `deadlines`
+        self.keys, self.leases, self.jobs = Deadlines(), Deadlines(), Deadlines()
+
+    @property
+    def deadlines(self) -> int:
+        """The number of deadlines. Thread-safe."""
+        return len(self.keys.entries) + len(self.leases.entries) + len(self.jobs.entries)
 
     @property
     def next_deadline(self) -> int | None:
         """The earliest deadline, or None."""
-        heap = self._heap
-        while heap and self.deadlines.get(heap[0][1:]) != heap[0][0]:
-            heapq.heappop(heap)
-        return heap[0][0] if heap else None
+        earliest = None
+        for deadline in (self.keys.earliest(), self.leases.earliest(), self.jobs.earliest()):
+            if deadline is not None and (earliest is None or deadline < earliest):
+                earliest = deadline
+        return earliest
 
     @property
     def none_before(self) -> int:
         """A lower bound for the earliest deadline. Thread-safe."""
-        first = self._heap[:1]
-        return first[0][0] if first else LATEST
+        return min(self.keys.lower_bound(), self.leases.lower_bound(), self.jobs.lower_bound())
 
-    def set(self, kind: Kind, number: int, deadline: int | None) -> None:
-        """Set or remove a deadline."""
-        if deadline is None:
-            self.deadlines.pop((kind, number), None)
-            return
-        deadline = min(deadline, LATEST)
-        self.deadlines[kind, number] = deadline
-        heapq.heappush(self._heap, (deadline, kind, number))
-        if len(self._heap) > 2 * len(self.deadlines) + 64:
-            self._heap = sorted((due, *what) for what, due in self.deadlines.items())  # a sorted list is a heap
+    def is_due(self, milliseconds: int) -> bool:
+        """Whether there is a deadline at or before this time."""
+        deadline = self.next_deadline
+        return deadline is not None and deadline <= milliseconds
 
-    def due(self, milliseconds: int) -> list[tuple[Kind, int]]:
-        """Return the deadlines that `advance` would remove, in order."""
-        heap, found, places = self._heap, set[tuple[int, Kind, int]](), [0]
-        for place in places:  # in a heap, no item is earlier than its parent
-            if place < len(heap) and heap[place][0] <= milliseconds:
-                found.add(heap[place])
-                places += (2 * place + 1, 2 * place + 2)
-        return [(kind, number) for due, kind, number in sorted(found) if self.deadlines.get((kind, number)) == due]
+    def is_open(self, lease: int) -> bool:
+        """Whether this lease exists, and the clock has not reached its deadline. Thread-safe."""
+        return (self.leases.get(lease) or 0) > self.now
 
-    def advance(self, milliseconds: int) -> list[tuple[Kind, int]]:
-        """Advance the clock. Removes the deadlines that have passed, and returns them in order."""
-        self.now = max(self.now, min(milliseconds, LATEST))
-        due: list[tuple[Kind, int]] = []
-        while (deadline := self.next_deadline) is not None and deadline <= self.now:
-            _, kind, number = heapq.heappop(self._heap)
-            del self.deadlines[kind, number]
-            due.append((kind, number))
-        return due
+    def time_after(self, milliseconds: int) -> int:
+        """Return the time that the clock shows after a `Tick` with this time (rule 1)."""
+        return max(self.now, min(milliseconds, LATEST))

@@ -412,7 +412,10 @@ class RenewLeases(_Operation, frozen=True, tag=15):
 
 
 class EndLeases(_Operation, frozen=True, tag=16):
-    """End leases, remove their keys, and release their locks and jobs. Returns how many of the leases were open."""
+    """End leases, remove their keys, and release their locks and jobs. Returns how many of the leases were open.
+
+    From level 4 on, this returns None if there was more to end than one entry may. The sender must then repeat it.
+    """
 
     level: ClassVar[int] = 2
     leases: list[int]
@@ -549,7 +552,8 @@ class RaiseLevel(_Command, frozen=True, tag=5):
 
 
 class Tick(_Command, frozen=True, tag=6):
-    """Set the cluster's clock to the leader's time. The clock never goes back.
+    """Set the cluster's clock to the leader's time. The clock never goes back. What is due then expires (see
+    `coordination`).
 
     All later lock tokens are larger than `token`. This is needed after a recovery, because the log may then lack some
     locks that were granted earlier.

@@ -2,25 +2,56 @@
 
 Rules:
 
-1. When a `Tick` is applied, all keys that have expired are removed as one change, in order of deadline. `EndLeases`
-   removes the keys of its leases as one change, too.
-2. When leases end, all their requests are dequeued before any lock is granted. So no lock is granted to a process
-   that is gone.
+1. A `Tick` removes the keys that are due as one change, in order of deadline. `EndLeases` removes the keys of its
+   leases as one change, too.
+2. When leases end, all their requests are dequeued before any lock is granted.
+3. From feature level 4 on, one log entry ends only a *piece* of what is due, so that it never holds up a node for
+   long: `PIECE` keys, `PIECE` delayed jobs, and leases with that many keys and requests. The rest is *overdue*, and the
+   leader appends more `Tick` entries. Each kind has its own limit, so that no lock has to wait for a backlog of keys.
+4. A lease is split only if it is larger than a piece. Its keys go first, so that the next holder of its lock never
+   sees them.
+5. An overdue key expires at once when an operation names it, so no write acts on a key whose time is over.
+6. From level 4 on, clearing more keys than a piece leaves their rows for deadlines and jobs behind, as *orphans*.
+   Nothing reads these rows, and each `Tick` deletes a piece of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from typing import Literal
+import heapq
+import sys
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from replidict.machine import commands as cmd
-from replidict.machine.clock import ClusterClock, Kind
+from replidict.machine.clock import ClusterClock
 from replidict.machine.leases import LeaseTable
 from replidict.machine.locks import LockTable, Ticket
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import QueueTable
+
+PIECE = 1000
+"""How much one log entry ends (rule 3). Every node must use the same number, so changing it needs a new feature
+level."""
+
+
+class Piece(NamedTuple):
+    """What one log entry ends."""
+
+    keys: list[Hashable]
+    leases: list[int]
+    """The leases that end completely."""
+    requests: list[tuple[int, int]]
+    """If a lease is split, those of its requests that end, each as (lease, request)."""
+    jobs: list[int]
+    """The positions of the jobs whose delay is over."""
+    is_last: bool
+    """Whether nothing is left to end afterwards."""
+
+
+_NOTHING = Piece([], [], [], [], is_last=True)
 
 
 class CoordinationState:
@@ -35,7 +66,24 @@ class CoordinationState:
         """The requests for locks and jobs that were granted or have ended since the last `take_changes`."""
         self.expired = 0
         """How many keys and leases this node has seen expire."""
+        self.changed_earlier: dict[str, bytes | None] = {}
+        """Rows that have changed since the last `take_changes`, and were encoded before their keys were cleared."""
+        self._limit = self._budget = sys.maxsize
         self.load({}, {})
+
+    def use_level(self, level: int) -> None:
+        """Follow the rules of this feature level."""
+        self._limit = PIECE if level >= 4 else sys.maxsize
+
+    @property
+    def has_overdue(self) -> bool:
+        """Whether the clock has passed a deadline that has not taken effect yet (rule 3)."""
+        return self.clock.deadlines > 0 and self.clock.is_due(self.clock.now)
+
+    @property
+    def needs_tick(self) -> bool:
+        """Whether another `Tick` has work to do, even if no time passes."""
+        return bool(self._orphans) or self.has_overdue
 
     # -- commands and operations --------------------------------------------------------------------------------------
 
@@ -47,35 +95,102 @@ class CoordinationState:
             self.locks.token = tick.token
             self.queues.skip()
             self.dirty.add("token")
-        due = self.clock.advance(tick.milliseconds)
-        if not due:
-            return
-        keys: dict[Hashable, None] = {}
-        leases, rested = [], []
-        for kind, number in due:
-            if kind is Kind.KEY:
-                keys[self.leases.expiring[number].key] = None
-            elif kind is Kind.JOB:
-                rested.append(number)
-            else:
-                leases.append(number)
-                keys.update(dict.fromkeys(self.leases.end(number)))
-        self.expired += len(keys) + len(leases)
-        self._end(leases, list(keys), "expire", rested)
+        piece = self.due(tick.milliseconds)
+        self.clock.now = self.clock.time_after(tick.milliseconds)
+        self.expired += len(piece.keys) + len(piece.leases)
+        self._end(piece, "expire")
+        for position in self._orphans[-self._limit :]:
+            self.dirty.add(f"deadline:{position}")
+            self.queues.dirty_jobs.add(position)
+        del self._orphans[-self._limit :]
 
-    def _end(
-        self, leases: list[int], keys: list[Hashable], kind: Literal["delete", "expire"], rested: Iterable[int] = ()
-    ) -> None:
-        if keys:
-            self._remove(keys, kind)
-        self.locks.end(leases)
-        self.queues.end(leases, rested)
+    def due(self, milliseconds: int) -> Piece:
+        """Return what a `Tick` with this time would end. This changes nothing."""
+        clock, limit = self.clock, self._limit
+        now = clock.time_after(milliseconds)
+        if not clock.is_due(now):
+            return _NOTHING
+        due_keys, due_jobs = clock.keys.due(now), clock.jobs.due(now)
+        by_deadline = [(at, [self.leases.expiring[position].key]) for at, position in islice(due_keys, limit)]
+        jobs = [position for _, position in islice(due_jobs, limit)]
+        leases, split, is_last = self._fitting(lease for _, lease in clock.leases.due(now))
+        by_deadline += [(clock.leases.get(lease) or 0, self.leases.keys_of(lease, limit)) for lease in leases + split]
+        by_deadline.sort(key=lambda pair: pair[0])
+        return Piece(
+            keys=list({key: None for _, keys in by_deadline for key in keys}),
+            leases=leases,
+            requests=self._first_requests(split),
+            jobs=jobs,
+            is_last=is_last and next(due_keys, None) is None and next(due_jobs, None) is None,
+        )
+
+    def _size(self, lease: int) -> int:
+        requests = len(self.locks.requests_of(lease)) + len(self.queues.requests_of(lease))
+        return 1 + len(self.leases.open[lease].keys) + requests
+
+    def _fitting(self, leases: Iterable[int]) -> tuple[list[int], list[int], bool]:
+        """Return the first leases that fit into one piece, the first lease alone if it must be split (rule 4), and
+        whether all leases fit."""
+        fitting: list[int] = []
+        room = self._limit
+        for lease in leases:
+            room -= self._size(lease)
+            if room < 0:
+                return fitting, [] if fitting else [lease], False
+            fitting.append(lease)
+        return fitting, [], True
+
+    def _first_requests(self, split: list[int]) -> list[tuple[int, int]]:
+        """Return the requests of a split lease that fit into the piece, after its keys."""
+        return [
+            (lease, request)
+            for lease in split
+            for request in heapq.nsmallest(
+                self._limit - len(self.leases.open[lease].keys),
+                [*self.locks.requests_of(lease), *self.queues.requests_of(lease)],
+            )
+        ]
+
+    def _end(self, piece: Piece, kind: Literal["delete", "expire"]) -> None:
+        if piece is _NOTHING:
+            return
+        if piece.keys:
+            self._remove(piece.keys, kind)
+        for lease in piece.leases:
+            self.leases.remove(lease)
+        self.locks.end(piece.leases)
+        self.queues.end(piece.leases, piece.jobs)
+        for lease, request in piece.requests:
+            if (name := self.locks.requests_of(lease).get(request)) is not None:
+                self.locks.release(name, request)
+            else:
+                self.queues.give_back(request, None)
+
+    def begin_batch(self) -> None:
+        """Allow the `EndLeases` operations of the next batch to end about one piece between them."""
+        self._budget = self._limit
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
         """Apply `EndLeases`."""
-        leases = [lease for lease in dict.fromkeys(op.leases) if lease in self.leases.open]
-        self._end(leases, [key for lease in leases for key in self.leases.end(lease)], "delete")
-        return len(leases)
+        known = [lease for lease in dict.fromkeys(op.leases) if lease in self.leases.open]
+        if known and self._budget <= 0:
+            return None
+        leases, split, is_last = self._fitting(known)
+        self._budget -= sum(map(self._size, leases + split))
+        keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self._limit)]
+        self._end(Piece(keys, leases, self._first_requests(split), [], is_last), "delete")
+        return len(leases) if is_last else None
+
+    def expire_overdue(self, positions: Iterable[int]) -> None:
+        """Remove the keys at these positions if they are overdue."""
+        keys = [
+            self.leases.expiring[position].key
+            for position in dict.fromkeys(positions)
+            if (deadline := self.leases.deadline(position)) is not None and deadline <= self.clock.now
+        ]
+        if keys:
+            self.expired += len(keys)
+            self._remove(keys, "expire")
 
     def acquire(self, op: cmd.Acquire) -> cmd.Result:
         """Apply `Acquire`."""
@@ -100,12 +215,26 @@ class CoordinationState:
                 if position in jobs:
                     self.queues.forget(position)
 
+    def forget_cleared(self, positions: Iterable[int], count: int) -> None:
+        """Like `forget_keys`, for `count` keys that were cleared (rule 6)."""
+        if count <= self._limit:
+            self.forget_keys(positions)
+        elif self.leases.expiring or self.queues.jobs:
+            # Which rows become orphans must not depend on when this node last called `take_changes`.
+            self.changed_earlier = self.changed_rows
+            self.dirty.clear()
+            self.queues.dirty_jobs.clear()
+            cleared = list(positions)
+            expiring, jobs = self.leases.orphan(cleared), self.queues.orphan(cleared)
+            self._orphans += {*expiring, *jobs} if expiring and jobs else expiring + jobs
+            self._orphans.sort()
+
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     @property
     def changed_rows(self) -> dict[str, bytes | None]:
         """The rows that have changed, by name, with None for each removed row."""
-        rows = self.queues.changed_jobs()
+        rows = self.changed_earlier | self.queues.changed_jobs()
         for name in self.dirty:
             rows[name] = self._row(name)
         return rows
@@ -129,6 +258,7 @@ class CoordinationState:
         """Replace everything with the content of these rows, which belong to a dict with these `items`."""
         self.dirty.clear()
         self.requests.clear()
+        self.changed_earlier = {}
         clock = ClusterClock()
         leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty, self.requests)
         queues = QueueTable(clock, self.dirty, self.requests)
@@ -136,10 +266,11 @@ class CoordinationState:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0
         locks.load(_named("lock:", rows), token)
-        queues.load(_named("series:", rows), _numbered("job:", rows), _numbered("waiting:", rows), items)
-        expiring = any(name.startswith("deadline:") for name in rows)
-        keys = {item.position: key for key, item in items.items()} if expiring else {}
-        leases.load(_numbered("lease:", rows), _numbered("deadline:", rows), keys)
+        deadlines, jobs = dict(_numbered("deadline:", rows)), dict(_numbered("job:", rows))
+        keys = {item.position: key for key, item in items.items()} if deadlines or jobs else {}
+        self._orphans = sorted((deadlines.keys() | jobs.keys()) - keys.keys())
+        queues.load(_named("series:", rows), _with_key(jobs, keys), _numbered("waiting:", rows), items)
+        leases.load(_numbered("lease:", rows), _with_key(deadlines, keys), keys)
         # Other threads may be reading, so publish the new tables only once they are fully loaded.
         self.clock, self.leases, self.locks, self.queues = clock, leases, locks, queues
 
@@ -150,3 +281,7 @@ def _named(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]
 
 def _numbered(prefix: str, rows: Mapping[str, bytes]) -> Iterator[tuple[int, bytes]]:
     return ((int(name), data) for name, data in _named(prefix, rows))
+
+
+def _with_key(rows: Mapping[int, bytes], positions: Container[int]) -> Iterator[tuple[int, bytes]]:
+    return (row for row in rows.items() if row[0] in positions)

@@ -115,6 +115,8 @@ class StateDigest:
                     self._kept_before[name] = kept.get(name)
             self._kept_after.update(changes.kept)
         self._bytes += changes.bytes
+        if len(self._kept_before) >= GATHER_ROWS:
+            self._settle_kept()
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
             self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
@@ -143,6 +145,11 @@ class StateDigest:
                 self._keys -= row_hash(at, old.key, old.previous, old.previous_revision)
         self._keys &= _MASK
 
+    def _settle_kept(self) -> None:
+        for rows, sign in ((self._kept_before, -1), (self._kept_after, 1)):
+            self._others += sign * sum([kept_hash(name, data) for name, data in rows.items() if data is not None])
+        self._kept_before, self._kept_after = {}, {}
+
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
         self._settle_deleted(len(self._deleted))
@@ -152,8 +159,7 @@ class StateDigest:
             if session is not None:
                 self._sessions[number] = hashed = session_hash(number, session)
                 self._others += hashed
-        for rows, sign in ((self._kept_before, -1), (self._kept_after, 1)):
-            self._others += sign * sum([kept_hash(name, data) for name, data in rows.items() if data is not None])
-        self._changed_sessions, self._kept_before, self._kept_after = {}, {}, {}
+        self._changed_sessions = {}
+        self._settle_kept()
         self._bytes = 0
         return self._keys + self._others

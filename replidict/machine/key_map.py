@@ -496,6 +496,7 @@ class KeyMap:
     def remove_all(self, keys: Iterable[Hashable], kind: Literal["delete", "expire"] = "delete") -> None:
         """Remove keys as one change: readers see either all of them or none. All of these keys must be in the map."""
         removed = self._pop_all(dict.fromkeys(keys))
+        self.coordination.forget_keys(item.position for item in removed)
         revision = self.revision
         changes = [
             KeyChange(item.position, item.key, None, revision, item.value, kind, item.revision) for item in removed
@@ -504,7 +505,8 @@ class KeyMap:
         self._events += changes
 
     def _pop_all(self, pending: Mapping[Hashable, None]) -> list[Item]:
-        """Remove keys as one change, and return their items. The caller must record the change."""
+        """Remove keys as one change, and return their items. The caller must record the change, and have
+        `coordination` forget the keys."""
         self.revision += 1
         if len(pending) >= MAX_QUEUED:
             self.key_index = None  # rebuilding the index is faster than updating it for each key
@@ -512,7 +514,6 @@ class KeyMap:
         removed = [*map(self.items.pop, pending)]
         self._note((key, item.key, False) for key, item in zip(pending, removed, strict=True))
         self.readable = at_rest
-        self.coordination.forget_keys(item.position for item in removed)
         return removed
 
     def note_removal(self, item: Item) -> None:
@@ -533,6 +534,7 @@ class KeyMap:
                 found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
             removed = self._pop_all(_Under(prefix, found))
+            self.coordination.forget_cleared(map(attrgetter("position"), removed), len(removed))
             self._changes.deleted += removed
             self._add_removal_events(removed, prefix)
         return len(found)

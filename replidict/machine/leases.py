@@ -5,16 +5,19 @@ Rules:
 1. A deadline is a time on the cluster's clock: the time at which the command that set it was applied, plus the ttl.
    Renewing a lease moves its deadline.
 2. On disk, the row with a key's deadline also names the key's lease. The row of a lease does not list its keys.
+3. A lease is no longer open once the clock has reached its deadline, even if some of its keys have yet to be removed.
+   It can't be renewed, so a lease never goes on with only a part of its keys.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping
+from itertools import islice
 
 import msgspec
 
 from replidict.errors import LeaseLost
-from replidict.machine.clock import ClusterClock, Kind
+from replidict.machine.clock import ClusterClock
 
 
 class LeaseRecord(msgspec.Struct):
@@ -22,9 +25,20 @@ class LeaseRecord(msgspec.Struct):
 
     ttl_ms: int
     keys: dict[int, None] = {}
+    descending: list[int] = []
+    """The positions in descending order, including stale ones, or an empty list. `first_keys` sorts them only once."""
+
+    def first_keys(self, count: int) -> list[int]:
+        """Return the lowest `count` positions, in order."""
+        if len(self.keys) <= count:
+            return sorted(self.keys)
+        self.descending = self.descending or sorted(self.keys, reverse=True)
+        while self.descending[-1] not in self.keys:
+            self.descending.pop()
+        return list(islice(filter(self.keys.__contains__, reversed(self.descending)), count))
 
 
-class ExpiringKey(msgspec.Struct):
+class ExpiringKey(msgspec.Struct, gc=False):
     """A key that expires, and its lease, if any."""
 
     key: Hashable
@@ -50,6 +64,7 @@ class LeaseTable:
     def __init__(self, clock: ClusterClock, dirty: set[str]) -> None:
         """Whenever a row changes, its name is added to `dirty`."""
         self.open: dict[int, LeaseRecord] = {}
+        """The leases that have not been removed yet. This includes those that are overdue (rule 3)."""
         self.expiring: dict[int, ExpiringKey] = {}
         self._clock = clock
         self._dirty = dirty
@@ -59,41 +74,34 @@ class LeaseTable:
     def grant(self, lease: int, ttl_ms: int) -> bool:
         """Open a lease, or change the ttl of an open one. Returns True."""
         self.open.setdefault(lease, LeaseRecord(ttl_ms)).ttl_ms = ttl_ms
-        return self.renew(lease)
+        self._restart(lease)
+        return True
 
     def renew(self, lease: int) -> bool:
         """Renew an open lease for its full ttl. Returns False if the lease is not open."""
-        known = self.open.get(lease)
-        if known is None:
-            return False
-        self._clock.set(Kind.LEASE, lease, self._clock.now + known.ttl_ms)
+        is_open = self._clock.is_open(lease)
+        if is_open:
+            self._restart(lease)
+        return is_open
+
+    def _restart(self, lease: int) -> None:
+        self._clock.leases.set(lease, self._clock.now + self.open[lease].ttl_ms)
         self._dirty.add(f"lease:{lease}")
-        return True
 
     def check_open(self, lease: int) -> None:
         """Raise `LeaseLost` if the lease is not open."""
-        if lease not in self.open:
+        if not self._clock.is_open(lease):
             raise LeaseLost(f"the lease {lease} has ended, or was never granted")
 
-    def end(self, lease: int) -> list[Hashable]:
-        """Close an open lease. Returns its keys in insertion order. The caller must remove them."""
-        ended = self.open.pop(lease)
-        self._clock.set(Kind.LEASE, lease, None)
+    def keys_of(self, lease: int, limit: int) -> list[Hashable]:
+        """Return the first `limit` keys of a lease, in insertion order."""
+        return [self.expiring[position].key for position in self.open[lease].first_keys(limit)]
+
+    def remove(self, lease: int) -> None:
+        """Remove a lease that has no keys left."""
+        del self.open[lease]
+        self._clock.leases.set(lease, None)
         self._dirty.add(f"lease:{lease}")
-        return self._keys_of(ended)
-
-    def _keys_of(self, lease: LeaseRecord) -> list[Hashable]:
-        return [self.expiring[position].key for position in sorted(lease.keys)]
-
-    def due(self, milliseconds: int) -> list[Hashable]:
-        """Return the keys that would expire if the cluster's clock advanced to this time."""
-        keys: dict[Hashable, None] = {}
-        for kind, number in self._clock.due(milliseconds):
-            if kind is Kind.KEY:
-                keys[self.expiring[number].key] = None
-            elif kind is Kind.LEASE:
-                keys.update(dict.fromkeys(self._keys_of(self.open[number])))
-        return list(keys)
 
     # -- keys ---------------------------------------------------------------------------------------------------------
 
@@ -103,7 +111,9 @@ class LeaseTable:
         if ttl_ms is None and lease is None:
             return
         if lease is not None:
-            self.open[lease].keys[position] = None
+            record = self.open[lease]
+            record.keys[position] = None
+            record.descending.clear()
         self.expiring[position] = ExpiringKey(key, lease)
         self._set_deadline(position, ttl_ms)
 
@@ -113,7 +123,7 @@ class LeaseTable:
         self._set_deadline(position, ttl_ms)
 
     def _set_deadline(self, position: int, ttl_ms: int | None) -> None:
-        self._clock.set(Kind.KEY, position, None if ttl_ms is None else self._clock.now + ttl_ms)
+        self._clock.keys.set(position, None if ttl_ms is None else self._clock.now + ttl_ms)
         self._dirty.add(f"deadline:{position}")
 
     def detach(self, position: int) -> None:
@@ -121,36 +131,47 @@ class LeaseTable:
         expiring = self.expiring.pop(position, None)
         if expiring is None:
             return
-        if expiring.lease in self.open:
+        if expiring.lease is not None:
             del self.open[expiring.lease].keys[position]
-        self._clock.set(Kind.KEY, position, None)
+        self._clock.keys.set(position, None)
         self._dirty.add(f"deadline:{position}")
+
+    def orphan(self, positions: Iterable[int]) -> list[int]:
+        """Like `detach` for many removed keys, but leave their rows. Returns the positions that have a row."""
+        found = list(filter(self.expiring.__contains__, positions))
+        for position, expiring in zip(found, map(self.expiring.pop, found), strict=True):
+            if expiring.lease is not None:
+                del self.open[expiring.lease].keys[position]
+        self._clock.keys.remove_all(found)
+        return found
 
     def deadline(self, position: int) -> int | None:
         """Return the time on the cluster's clock at which this key expires, or None if the key is permanent."""
         expiring = self.expiring.get(position)
         if expiring is None:
             return None
-        own = self._clock.deadlines.get((Kind.KEY, position))
-        lease = None if expiring.lease is None else self._clock.deadlines.get((Kind.LEASE, expiring.lease))
+        own = self._clock.keys.get(position)
+        lease = None if expiring.lease is None else self._clock.leases.get(expiring.lease)
         return min((each for each in (own, lease) if each is not None), default=None)
 
     def copy(self) -> LeaseTable:
         """Return a snapshot of the deadlines. Any thread may call `deadline` on the snapshot."""
-        copied = LeaseTable(ClusterClock(), set())
-        copied.expiring, copied._clock.deadlines = self.expiring.copy(), self._clock.deadlines.copy()
+        clock = ClusterClock()
+        clock.keys.entries, clock.leases.entries = self._clock.keys.entries.copy(), self._clock.leases.entries.copy()
+        copied = LeaseTable(clock, set())
+        copied.expiring = self.expiring.copy()
         return copied
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
     def lease_row(self, lease: int) -> bytes | None:
         """Return the row of a lease, or None if there is no such lease."""
-        known, deadline = self.open.get(lease), self._clock.deadlines.get((Kind.LEASE, lease))
+        known, deadline = self.open.get(lease), self._clock.leases.get(lease)
         return None if known is None or deadline is None else _pack(_LeaseRow(known.ttl_ms, deadline))
 
     def deadline_row(self, position: int) -> bytes | None:
         """Return the row with a key's deadline and lease, or None if the key is permanent or absent."""
-        expiring, deadline = self.expiring.get(position), self._clock.deadlines.get((Kind.KEY, position))
+        expiring, deadline = self.expiring.get(position), self._clock.keys.get(position)
         return None if expiring is None else _pack(_DeadlineRow(deadline, expiring.lease))
 
     def load(
@@ -163,10 +184,10 @@ class LeaseTable:
         for number, data in leases:
             lease = msgspec.msgpack.decode(data, type=_LeaseRow)
             self.open[number] = LeaseRecord(lease.ttl_ms)
-            self._clock.set(Kind.LEASE, number, lease.deadline)
+            self._clock.leases.set(number, lease.deadline)
         for position, data in deadlines:
             row = msgspec.msgpack.decode(data, type=_DeadlineRow)
             self.expiring[position] = ExpiringKey(keys[position], row.lease)
-            self._clock.set(Kind.KEY, position, row.deadline)
+            self._clock.keys.set(position, row.deadline)
             if row.lease is not None:
                 self.open[row.lease].keys[position] = None

@@ -11,7 +11,7 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -123,6 +123,10 @@ class LockTable:
         lock = self.by_name.get(name)
         if lock is None or all(ticket.token != token for ticket in lock.holders.values()):
             raise LockLost(f"the lock {name!r} is not (or no longer) held with the token {token}")
+
+    def requests_of(self, lease: int) -> Mapping[int, str]:
+        """Return the requests of a lease, each with the name of its lock."""
+        return self._of_lease.get(lease, {})
 
     def end(self, leases: Iterable[int]) -> None:
         """Release the locks of leases that have ended. All requests of these leases are removed before any of the locks

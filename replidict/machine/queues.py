@@ -6,7 +6,8 @@ Rules:
 2. A job exists as long as its key. It is free, held by a worker, or resting (delayed until a deadline on the
    cluster's clock).
 3. Workers get free jobs by priority, then by number. The command that frees a job also gives it to the worker that has
-   waited longest. So no job is free while a worker waits.
+   waited longest. So no job is free while a worker waits, unless the first worker's lease is overdue and is about to be
+   removed.
 4. A worker is represented by its request, which belongs to a lease. When the lease ends, the worker's job is given
    back.
 5. Most jobs have no priority or delay, and were never taken. Their keys say everything about them, so they have no
@@ -16,14 +17,14 @@ Rules:
 from __future__ import annotations
 
 import heapq
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
 
 from replidict.errors import LeaseLost
-from replidict.machine.clock import ClusterClock, Kind
+from replidict.machine.clock import ClusterClock
 from replidict.machine.outcomes import Item
 
 DIGITS = 16
@@ -273,10 +274,34 @@ class QueueTable:
         job = self.jobs.pop(position)
         self._counts[job.prefix] -= 1
         if job.due:
-            self._clock.set(Kind.JOB, position, None)
+            self._clock.jobs.set(position, None)
         if job.request:
             self._release(job.request, job)
         self.dirty_jobs.add(position)
+
+    def orphan(self, positions: Iterable[int]) -> list[int]:
+        """Like `forget` for many removed keys, but leave the rows of the jobs that no worker has. Returns the positions
+        of these rows."""
+        found, prefixes = [], set()
+        for position in filter(self.jobs.__contains__, positions):
+            job = self.jobs[position]
+            if job.request:
+                self.forget(position)
+                continue
+            del self.jobs[position]
+            self._counts[job.prefix] -= 1
+            prefixes.add(job.prefix)
+            if self._needs_row(job, position):
+                found.append(position)
+        self._clock.jobs.remove_all(found)
+        for prefix in prefixes:
+            if not self._counts[prefix]:
+                self._free.pop(prefix, None)  # otherwise the next request would have to skip all these jobs
+        return found
+
+    def requests_of(self, lease: int) -> Collection[int]:
+        """Return the requests of a lease, whether or not they hold a job."""
+        return self._of_lease.get(lease, ())
 
     def end(self, leases: Iterable[int], rested: Iterable[int]) -> None:
         """Remove the requests of the ended `leases`, and free the jobs at the positions in `rested`, whose delay has
@@ -291,6 +316,7 @@ class QueueTable:
         for position in rested:
             job = self.jobs.get(position)
             if job is not None:
+                self._clock.jobs.set(position, None)
                 self._free_or_rest(position, job, 0)
                 touched.add(job.prefix)
         for prefix in sorted(touched):
@@ -299,7 +325,7 @@ class QueueTable:
     def _free_or_rest(self, position: int, job: JobRecord, rest_ms: int) -> None:
         job.due = self._clock.now + rest_ms if rest_ms else 0
         if job.due:
-            self._clock.set(Kind.JOB, position, job.due)
+            self._clock.jobs.set(position, job.due)
         else:
             heapq.heappush(self._free.setdefault(job.prefix, []), _rank(job, position))
         self.dirty_jobs.add(position)
@@ -307,8 +333,10 @@ class QueueTable:
     def _assign(self, prefix: str) -> None:
         """Give free jobs to waiting requests (rule 3)."""
         line = self._lines.get(prefix)
-        while line and (position := self._first_free(prefix)) is not None:
+        while line:
             request = next(iter(line))
+            if not self._clock.is_open(self.waiting[request].lease) or (position := self._first_free(prefix)) is None:
+                return
             self._give(position, request, self._leave_line(request).lease)
 
     def _first_free(self, prefix: str) -> int | None:
@@ -372,13 +400,14 @@ class QueueTable:
         rows: dict[str, bytes | None] = {}
         for at in self.dirty_jobs:
             job = self.jobs.get(at)
-            rows[f"job:{at}"] = _pack(job) if job is not None and (job.attempts or self._needs_row(job, at)) else None
+            rows[f"job:{at}"] = _pack(job) if job is not None and self._needs_row(job, at) else None
         return rows
 
     def _needs_row(self, job: JobRecord, position: int) -> bool:
         """Whether `load` can't tell everything about this job from its key (rule 5)."""
-        since = self.series[job.prefix].since
-        return job != JobRecord(job.prefix, job.number, 0) or not 0 < since <= position or job.number >= NUMBER_LIMIT
+        if job.attempts or job.priority or job.due or job.number >= NUMBER_LIMIT:
+            return True
+        return not 0 < self.series[job.prefix].since <= position
 
     def load(
         self,
@@ -402,7 +431,7 @@ class QueueTable:
                 self.held[job.request] = position
                 self._of_lease.setdefault(job.lease, {})[job.request] = None
             elif job.due:
-                self._clock.set(Kind.JOB, position, job.due)
+                self._clock.jobs.set(position, job.due)
             else:
                 self._free.setdefault(job.prefix, []).append(_rank(job, position))
         for free in self._free.values():

@@ -15,7 +15,9 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -24,6 +26,7 @@ from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine import outcomes, queue_operations
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
+from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, equal, place, places
@@ -61,6 +64,7 @@ class StateMachine(KeyMap):
         self._codec = codec
         self._fully_labelled = False
         self._hidden: list[Hashable] = []  # the keys that are hidden from readers, because a `Tick` will remove them
+        self._too_many_due = (0, 0)  # the index and time for which `hide_expired` last found more than a piece
         self.hidden_by = 0
         """The time of the `Tick` that will remove the hidden keys, or 0 if no keys are hidden."""
 
@@ -91,6 +95,7 @@ class StateMachine(KeyMap):
         self.kept = dict(kept)
         self.level = _LEVEL.decode(self.kept["level"]) if "level" in self.kept else 1
         self._fully_labelled = "fully_labelled" in self.kept
+        self.coordination.use_level(self.level)
         self.coordination.load(self.kept, self.items)
         self.applied_index = index
         self._changes = Changes()
@@ -110,12 +115,13 @@ class StateMachine(KeyMap):
         taken.index, taken.revision, taken.next_position = self.applied_index, self.revision, self.next_position
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
         coordination = self.coordination
-        if coordination.dirty or coordination.queues.dirty_jobs:
+        if coordination.dirty or coordination.queues.dirty_jobs or coordination.changed_earlier:
             taken.kept.update(coordination.changed_rows)
             taken.requests = tuple(coordination.requests)
             coordination.dirty.clear()
             coordination.queues.dirty_jobs.clear()
             coordination.requests.clear()
+            coordination.changed_earlier.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
         self._digest.follow(taken, self.kept)
         for name, data in taken.kept.items():
@@ -126,6 +132,13 @@ class StateMachine(KeyMap):
         taken.kept_count = len(self.kept)
         self._changes = Changes()
         return taken
+
+    @property
+    def has_many_changes(self) -> bool:
+        """Whether so much has changed since the last `take_changes` that the node should attend to its other work
+        before it applies more entries."""
+        coordination = self.coordination
+        return len(self._changes.rows) + len(coordination.dirty) + len(coordination.queues.dirty_jobs) >= PIECE
 
     def digest(self) -> bytes:
         """Return the digest of the state. Call `take_changes` first."""
@@ -184,12 +197,18 @@ class StateMachine(KeyMap):
         """Hide the keys that the next log entry will remove. That entry is a `Tick` with the time `milliseconds`.
         Returns whether any keys are hidden.
 
-        If another change is applied before the `Tick`, readers see these keys again.
+        Nothing is hidden if the `Tick` will leave something overdue, because readers must then wait for later entries
+        anyway. If another change is applied before the `Tick`, readers see these keys again.
         """
         if milliseconds > self.hidden_by:
             if self.readable is not self.items and type(self.readable) is not Hiding:
                 return False
-            keys = self.coordination.leases.due(milliseconds)
+            if self._too_many_due == (self.applied_index, milliseconds):
+                return False
+            keys, *_, is_last = self.coordination.due(milliseconds)
+            if not is_last:
+                self._too_many_due = (self.applied_index, milliseconds)
+                return False
             if keys:
                 self.hidden_by, self._hidden = milliseconds, keys
                 self._note((key, self.items[key].key, False) for key in keys)
@@ -215,6 +234,7 @@ class StateMachine(KeyMap):
             self._changes.kept["fully_labelled"] = msgspec.msgpack.encode(True)
         if level > self.level:
             self.level = level
+            self.coordination.use_level(level)
             self._changes.kept["level"] = _LEVEL_BYTES(level)
 
     def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
@@ -225,14 +245,33 @@ class StateMachine(KeyMap):
             return answer_without_applying(session, batch)
         operations, rows = batch.operations, self._changes.rows
         done = len(rows)
-        together = self._put_all(operations) if len(operations) > 1 else None
-        results = together or [*map(self._perform, operations)]
+        self.coordination.begin_batch()
+        if self.coordination.has_overdue:
+            results = self._perform_with_overdue(operations)
+        else:
+            together = self._put_all(operations) if len(operations) > 1 else None
+            results = together or [*map(self._perform, operations)]
         if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
         unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
         session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
         self.sessions[batch.session] = self._changes.sessions[batch.session] = session
+        return results
+
+    def _perform_with_overdue(self, operations: list[cmd.Operation]) -> list[cmd.Result]:
+        """Perform operations while keys may be overdue. Those that an operation names expire first."""
+        coordination, results = self.coordination, []
+        expiring = len(coordination.leases.expiring)
+        for operation in operations:
+            with suppress(Malformed):  # the operation will be refused
+                items = map(self.items.get, places(operation.named_keys()))
+                coordination.expire_overdue(item.position for item in items if item is not None)
+            results.append(self._perform(operation))
+        # Remove as many overdue keys as the batch has added, so that no writer can make the backlog grow for ever.
+        added = max(len(coordination.leases.expiring) - expiring, 0)
+        overdue = coordination.clock.keys.due(coordination.clock.now)
+        coordination.expire_overdue(position for _, position in islice(overdue, added))
         return results
 
     def _perform(self, operation: cmd.Operation) -> cmd.Result:
@@ -302,7 +341,8 @@ class StateMachine(KeyMap):
             else:
                 self._add_removal_events([*self.items.values()])
             self._replace_items({})
-            self.coordination.forget_keys([*self.coordination.leases.expiring, *self.coordination.queues.jobs])
+            positions = self.coordination.leases.expiring.keys() | self.coordination.queues.jobs.keys()
+            self.coordination.forget_cleared(positions, len(positions))
             self._changes.rows, self._changes.deleted, self._changes.cleared = [], [], True
             self._digest.clear()
         return count

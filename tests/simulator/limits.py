@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
-from replidict.machine import outcomes
+from replidict.machine import coordination, outcomes
 from replidict.node import proposals
 from replidict.raft import engine, install_snapshot, replication
 from replidict.storage import large_values, log, scrubber, state_table
@@ -32,6 +32,7 @@ CHOICES: list[tuple[ModuleType, str, tuple[float, ...]]] = [
     (install_snapshot, "WINDOW_PIECES", (1, 2, 4)),
     (install_snapshot, "GIVE_UP_AFTER", (2, 20)),
     (engine, "APPLY_AT_ONCE", (1, 3, 512)),
+    (coordination, "PIECE", (1, 2, 1_000)),
     (proposals, "WINDOW", (1, 2, 4)),
     (proposals, "RETRY_AFTER", (2, 10)),
 ]

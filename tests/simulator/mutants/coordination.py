@@ -40,7 +40,7 @@ def an_election_restarts_no_ttl() -> Replacements:
 
     def begin(self: ClockKeeper) -> None:
         if self._engine.state.term != self._term:
-            self._known = (0, self._engine.clock())
+            self._last_sync = (0, self._engine.clock())
         original(self)
 
     original = ClockKeeper._begin

@@ -1,0 +1,156 @@
+"""Scenarios with outages, restarts, and many keys that expire together (see `scenarios`)."""
+
+from __future__ import annotations
+
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode, encode_key
+from replidict.machine.coordination import PIECE
+from replidict.node.leases import HeldLease, milliseconds
+from replidict.node.proposals import Write
+from replidict.node.reads import Read
+from replidict.testing.simulator.loop import Violation
+from replidict.testing.simulator.machine import Machine
+from tests.simulator.checked_cluster import Cluster, cluster_of
+from tests.simulator.scenarios import a_leader, until
+
+OUTAGE = 100.0
+
+
+def _pass(cluster: Cluster, seconds: float) -> None:
+    cluster.loop.run_until(cluster.loop.now + seconds)
+
+
+def _store(machine: Machine, keys: list[str], ttl: float | None, lease: int | None = None) -> None:
+    """Store keys. The checker raises `Violation` if one of them expires before its `ttl`."""
+    cluster = cluster_of(machine)
+    for key in keys if ttl else ():
+        cluster.checker.coordination.promised(key, ttl)
+    writes = [cmd.Expiring(cmd.Put(encode_key(key), encode("v")), ttl and milliseconds(ttl), lease) for key in keys]
+    write = Write(cmd.Transact([], writes), 100, lambda: None)
+    machine.node.proposals.submit(write)
+    until(cluster, lambda: write.result is not None, "the keys are stored")
+
+
+def _lease(machine: Machine, ttl: float = 900.0) -> HeldLease:
+    lease, _ = machine.node.leases.ask(ttl)
+    until(cluster_of(machine), lambda: lease.granted, "the lease is granted")
+    return lease
+
+
+def _outage(cluster: Cluster) -> list[Machine]:
+    """Kill all nodes, and let `OUTAGE` seconds pass."""
+    a_leader(cluster)
+    machines = list(cluster.machines.values())
+    for machine in machines:
+        machine.crash()
+    _pass(cluster, OUTAGE)
+    return machines
+
+
+def all_nodes_are_down_for_a_while(cluster: Cluster) -> None:
+    """A key whose time ran out during an outage expires as soon as there is a leader. Another one doesn't."""
+    cluster.start()
+    _store(a_leader(cluster), ["brief"], OUTAGE - 1)
+    _store(a_leader(cluster), ["long"], OUTAGE + 20)
+    _outage(cluster)
+    cluster.start()
+    _pass(cluster, 3.0)
+    if list(a_leader(cluster).node.machine.items) != ["long"]:
+        raise Violation("never late", "the outage did not count")
+
+
+def disks_move_to_machines_that_have_run_longer(cluster: Cluster) -> None:
+    """The clocks of the new machines are a day ahead, and nothing expires."""
+    cluster.start()
+    _store(a_leader(cluster), ["key"], 900.0)
+    for machine in _outage(cluster):
+        machine.reboot(machine.clock() + 86_400)
+    cluster.start()
+    a_leader(cluster)
+    _pass(cluster, 3.0)
+
+
+def _one_clock_is_ahead(cluster: Cluster, *, restarts: bool, records: bool = True) -> None:
+    """After an outage, one node has counted it and the others, which were rebooted, have not. A key is stored under one
+    of the others. Then the first node becomes the leader, and the key must not expire."""
+    cluster.start()
+    _store(a_leader(cluster), ["long"], 900.0)
+    ahead, *others = _outage(cluster)
+    for machine in others:
+        machine.reboot(10.0)
+        machine.start()
+    first = a_leader(cluster)
+    boot_id = ahead.boot_id
+    ahead.boot_id = boot_id if records else None
+    ahead.start()
+    a_leader(cluster)
+    (third,) = set(others) - {first}
+    third.crash()  # its log will be too short for it to be elected
+    _store(first, ["key"], OUTAGE / 2)
+    first.crash()
+    if restarts:
+        ahead.crash()
+        ahead.boot_id = boot_id
+        ahead.start()
+    third.start()
+    assert a_leader(cluster) is ahead
+    _pass(cluster, 3.0)
+
+
+def a_node_that_counted_an_outage_takes_over(cluster: Cluster) -> None:
+    """It goes by the time of the leader that it has followed."""
+    _one_clock_is_ahead(cluster, restarts=False)
+
+
+def a_node_that_counted_an_outage_restarts_and_takes_over(cluster: Cluster) -> None:
+    """It has recorded the time of the leader that it has followed."""
+    _one_clock_is_ahead(cluster, restarts=True)
+
+
+def a_release_that_records_no_time_runs_in_between(cluster: Cluster) -> None:
+    """The time that the node recorded before the downgrade no longer counts."""
+    _one_clock_is_ahead(cluster, restarts=True, records=False)
+
+
+def a_process_with_a_lease_is_restarted(cluster: Cluster) -> None:
+    """Its lease ends at once, and that of another process goes on."""
+    cluster.start()
+    first = a_leader(cluster)
+    restarted, other = (machine for machine in cluster.machines.values() if machine is not first)
+    dead, alive = _lease(restarted), _lease(other)
+    a_leader(cluster)
+    restarted.crash()
+    restarted.start()
+    _pass(cluster, 3.0)
+    leases = first.node.machine.coordination.leases.open
+    if alive.id not in leases:
+        raise Violation("never early", f"{restarted.address} has ended the lease of {other.address}")
+    if dead.id in leases:
+        raise Violation("never late", "the lease of the dead process is still open")
+
+
+def many_keys_expire_together(cluster: Cluster) -> None:
+    """They are gone within a second, and a linearizable read that begins meanwhile sees none of them."""
+    cluster.start()
+    first = a_leader(cluster)
+    node = next(machine for machine in cluster.machines.values() if machine is not first).node
+    count = 5 * PIECE
+    _store(first, [f"key {number}" for number in range(count)], 1.0)
+    until(cluster, lambda: 0 < first.node.machine.count() < count, "some have expired")
+    seen = []
+    node.reads.submit(Read(lambda: seen.append(node.machine.count())))
+    _pass(cluster, 1.0)
+    if seen != [0]:
+        raise Violation("never late", f"the read saw {seen} expired keys")
+
+
+def a_lease_with_many_keys_is_revoked(cluster: Cluster) -> None:
+    """All of its keys are gone when the call returns."""
+    cluster.start()
+    first = a_leader(cluster)
+    lease, seen = _lease(first), []
+    _store(first, [f"key {number}" for number in range(2 * PIECE + 1)], None, lease.id)
+    first.node.leases.revoke(lease, "done", lambda: seen.append(first.node.machine.count()))
+    _pass(cluster, 1.0)
+    if seen != [0]:
+        raise Violation("never late", f"{seen} keys have outlived their lease")
