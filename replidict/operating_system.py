@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from pathlib import Path
 
 from replidict import nonblocking
 
@@ -44,6 +45,23 @@ else:
     clock = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 """Returns the time in seconds on this machine's monotonic clock. On Linux and Windows, the clock keeps running while
 the machine is suspended, so an expired lease can't seem valid afterwards."""
+
+
+def boot_id() -> str | None:
+    """Return an id that two processes share only if their `clock` is the same one, or None if that can't be known.
+
+    On Linux, this consists of the kernel's boot id and the offsets of this process's time namespace.
+    """
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        namespaces = Path("/proc/self/ns")
+        if "time" not in {each.name for each in namespaces.iterdir()}:
+            return boot  # this kernel has no time namespaces
+        if (namespaces / "time").readlink() != (namespaces / "time_for_children").readlink():
+            return None  # only the offsets of the namespace for children can be read
+        return " ".join([boot, *Path("/proc/self/timens_offsets").read_text().split()])
+    except OSError:
+        return None
 
 
 SIGNALS_EVERY = 0.1

@@ -10,38 +10,68 @@ Rules:
    neither shortens a ttl nor restarts it.
 3. A follower adopts the leader's time even if its own estimate is later. Otherwise the cluster's time would follow
    the fastest clock. Wall clocks are never used.
+4. A follower adopts a later time only once its log ends with an entry of the leader's term. Until then, the log may
+   have entries that the leader has never seen, and whose deadlines were set by a clock that was behind.
+5. A restarted node counts its downtime if it knows it for certain (see `storage.last_run`). The clocks of the nodes may
+   then differ by a whole outage, which is why rules 3 and 4 matter.
+6. While a `Tick` leaves work over (see `machine.coordination`), the leader appends another one as soon as it has
+   applied the last. So writes wait for at most one of them.
 """
 
 from __future__ import annotations
 
+from math import ceil, floor
+
 from replidict.machine import commands as cmd
 from replidict.machine.state_machine import StateMachine
 from replidict.raft.engine import Engine
+from replidict.storage.last_run import LastRun
 
 EVERY_MS = 10_000
 """Milliseconds between regular `Tick` entries, while there are deadlines."""
+
+JITTER_MS = 100
+"""A follower doesn't record every change of the leader's time that is smaller than this."""
 
 
 class ClockKeeper:
     """The cluster's clock on one node. Any thread may call `now`. The rest is for the node's thread."""
 
-    def __init__(self, engine: Engine, machine: StateMachine) -> None:
-        self._engine, self._machine = engine, machine
+    def __init__(self, engine: Engine, machine: StateMachine, last_run: LastRun) -> None:
+        self._engine, self._machine, self._last_run = engine, machine, last_run
+        now, offset = engine.clock(), last_run.offset
+        counted = 0 if offset is None else floor(now * 1000) + offset
         # The last known cluster time, and the local time at which this node learned it.
-        self._known = (machine.coordination.clock.now, engine.clock())
+        self._last_sync = (max(machine.coordination.clock.now, counted), now)
         self._term = 0  # the last term in which this node was the leader
         self._ticked = 0  # the time in the last `Tick` in this leader's log
+        self._tick_index = 0  # the index of that `Tick`, or 0 if it was applied before this term
         self._expiring = 0  # the index of this leader's last `Tick` that removes anything
 
     def now(self) -> int:
         """The cluster's time in milliseconds, as far as this node knows."""
-        said, at = self._known
-        return max(said + int((self._engine.clock() - at) * 1000), self._machine.coordination.clock.now)
+        cluster_ms, received_at = self._last_sync
+        return max(cluster_ms + int((self._engine.clock() - received_at) * 1000), self._machine.coordination.clock.now)
 
     def set_from_leader(self, milliseconds: int) -> None:
         """Follower: adopt the time that the leader has reported."""
-        if milliseconds:
-            self._known = (milliseconds, self._engine.clock())
+        if self._engine.log.last_term != self._engine.state.term:
+            milliseconds = min(milliseconds, self.now())  # rule 4
+        self._sync(milliseconds, JITTER_MS)
+
+    def _sync(self, milliseconds: int, tolerance: int = 0) -> None:
+        now = self._engine.clock()
+        self._last_sync = (milliseconds, now)
+        self._last_run.note_offset(self._engine.state.term, milliseconds - ceil(now * 1000), tolerance)
+
+    def on_snapshot_installed(self) -> None:
+        """Fall back to the snapshot's time, because this node may never have received the time of the leader that set
+        its deadlines."""
+        self._last_sync = (self._machine.coordination.clock.now, self._engine.clock())
+
+    def skip_to(self, milliseconds: int) -> None:
+        """For tests: advance this node's view of the time, unless it is already later."""
+        self._sync(max(milliseconds, self.now()))
 
     def time_for_followers(self) -> int:
         """Leader: return the time to report to the followers."""
@@ -54,21 +84,24 @@ class ClockKeeper:
         if engine.state.term == self._term:
             return
         self._term = engine.state.term
-        self._ticked, self._expiring = self._machine.coordination.clock.now, 0
+        self._ticked, self._tick_index, self._expiring = self._machine.coordination.clock.now, 0, 0
         for entry in engine.log.entries_from(engine.state.last_applied + 1, 1 << 62):
             if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
-                self._ticked = max(self._ticked, tick.milliseconds)
-        self._known = (max(self.now(), self._ticked), engine.clock())
+                self._ticked, self._tick_index = max(self._ticked, tick.milliseconds), entry.index
+        self._sync(max(self.now(), self._ticked))
 
     def note_time(self) -> None:
         """Leader: append a `Tick` before an entry that needs the time."""
         self._begin()
-        now = self.now()
-        if now > self._ticked:
-            self._ticked = now
-            self._engine.replicated_log.append(cmd.encode(cmd.Tick(now)))
-            if (deadline := self._machine.coordination.clock.next_deadline) is not None and deadline <= now:
-                self._expiring = self._engine.log.last_index
+        if self.now() > self._ticked:
+            self._tick()
+
+    def _tick(self) -> None:
+        self._ticked = now = self.now()
+        self._engine.replicated_log.append(cmd.encode(cmd.Tick(now)))
+        self._tick_index = self._engine.log.last_index
+        if self._machine.coordination.clock.is_due(now):
+            self._expiring = self._tick_index
 
     def expire_due(self) -> int:
         """Leader: append a `Tick` if a key has expired. Returns the index of the last `Tick` that removes a key."""
@@ -78,14 +111,16 @@ class ClockKeeper:
     def step(self) -> None:
         """Leader: append a `Tick` if one is due."""
         engine = self._engine
-        if engine.state.is_leader and self._machine.coordination.clock.deadlines and engine.transfer.target is None:
+        if engine.state.is_leader and engine.transfer.target is None:
             self._begin()
             due = self._due()
             if due is not None and due <= self.now():
-                self.note_time()
+                self._tick()
 
     def _due(self) -> int | None:
-        """Return the cluster's time at which the next `Tick` is due, or None if there are no deadlines."""
+        """Return the cluster's time at which the next `Tick` is due, or None if there is nothing for it to do."""
+        if self._tick_index <= self._engine.state.last_applied and self._machine.coordination.needs_tick:
+            return 0  # rule 6
         deadline = self._machine.coordination.clock.next_deadline
         if deadline is None:
             return None
@@ -97,5 +132,5 @@ class ClockKeeper:
         engine = self._engine
         if not engine.state.is_leader or engine.transfer.target is not None or (due := self._due()) is None:
             return float("inf")
-        said, at = self._known
-        return at + (due - said + 0.5) / 1000
+        cluster_ms, received_at = self._last_sync
+        return received_at + (due - cluster_ms + 0.5) / 1000

@@ -14,11 +14,14 @@ Rules:
    it, and would then wait for it forever. Instead, a lease ends when it is popped from the dict `_held`, which only
    one caller can do. That caller marks the lease as lost and then calls the users' callbacks. A new user registers
    its callback and then checks whether the lease is lost. So every user is notified.
+6. A process takes its lease ids from a random range. So when a node is restarted, it recognizes the leases of its
+   previous process, and ends them at once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import count
 from math import ceil
 from typing import TypeAlias
 
@@ -31,6 +34,7 @@ from replidict.errors import (
     ReplidictError,
 )
 from replidict.machine import commands as cmd
+from replidict.machine.coordination import PIECE
 from replidict.machine.state_machine import StateMachine
 from replidict.node.interfaces import Consensus
 from replidict.node.proposals import Proposals, Write
@@ -42,6 +46,9 @@ RENEW_AFTER = 1 / 3
 
 REPEATED = (OutcomeUnknown, EncodingError)
 """Releasing a lock or lease is retried after these errors. `EncodingError` means that the batch was too large."""
+
+IDS = 2**24
+"""The size of a process's range of lease ids. If it needs more, those leases are not recognized after a restart."""
 
 REUSE_BEFORE = 0.5
 """An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
@@ -85,6 +92,12 @@ class HeldLeases:
         self._engine, self._machine, self._proposals = engine, machine, proposals
         self._held: dict[int, HeldLease] = {}
         self._shared: dict[float, HeldLease] = {}  # the leases for locks, by ttl
+        first = engine.rng.getrandbits(62)
+        self.ids = range(first, first + IDS)
+        """The range from which this process takes its lease ids (rule 6)."""
+        self._next_id = count(first).__next__
+        self._dead: list[range] = []  # the ranges of the processes that are known to be dead
+        self._ending: set[int] = set()  # their leases that this process has begun to end
         self._closing = False
         self._renewing = False
         self.due = float("inf")
@@ -107,7 +120,7 @@ class HeldLeases:
 
         If the node has stopped, raises the error that stopped it.
         """
-        lease = HeldLease(self._engine.rng.getrandbits(62), ttl, users or {0: do_nothing})
+        lease = HeldLease(self._next_id(), ttl, users or {0: do_nothing})
         sent = self._engine.clock()
 
         def answered() -> None:
@@ -159,7 +172,7 @@ class HeldLeases:
     def revoke(self, lease: HeldLease, why: str, done: Callable[[], object] = do_nothing) -> None:
         """End a lease that this process holds or has requested. `done` is called when the lease has ended."""
         if self._forget(lease, why):
-            self.submit_until_applied(cmd.EndLeases([lease.id]), done)
+            self.end([lease.id], done)
         else:
             done()
 
@@ -193,12 +206,19 @@ class HeldLeases:
             if lease.granted and self._engine.clock() >= lease.until:
                 self.revoke(lease, _NOT_RENEWED)
 
+    def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
+        """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node
+        has stopped."""
+        piece, rest = leases[:PIECE], leases[PIECE:]
+        self.submit_until_applied(cmd.EndLeases(piece), (lambda: self.end(rest, done)) if rest else done)
+
     def submit_until_applied(self, operation: cmd.Operation, done: Callable[[], object] = do_nothing) -> None:
         """Submit an operation, and retry until it is applied (rule 4). `done` is called when it is applied, or when the
         node has stopped."""
 
         def answered() -> None:
-            if isinstance(write.error, REPEATED):
+            is_unfinished = isinstance(operation, cmd.EndLeases) and write.error is None and write.result is None
+            if is_unfinished or isinstance(write.error, REPEATED):
                 self.submit_until_applied(operation, done)
             else:
                 done()
@@ -224,7 +244,7 @@ class HeldLeases:
             return
         self.stop("the dict was closed")
         done = Latch()
-        self.submit_until_applied(cmd.EndLeases([lease.id for lease in leases]), done.set)
+        self.end([lease.id for lease in leases], done.set)
         done.wait(seconds)
 
     # -- node's thread -------------------------------------------------------------------------------------------------
@@ -278,19 +298,39 @@ class HeldLeases:
 
     def on_rows_changed(self, names: Iterable[str]) -> None:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""
-        for name in names:
-            if name.startswith("lease:"):
-                self._recheck(int(name.removeprefix("lease:")))
+        leases = [int(name.removeprefix("lease:")) for name in names if name.startswith("lease:")]
+        for number in leases:
+            self._recheck(number)
+        if leases and self._dead:
+            self._end_dead(leases)
 
     def _recheck(self, number: int) -> None:
         lease = self._held.get(number)
-        if lease is not None and lease.granted and number not in self._machine.coordination.leases.open:
+        if lease is not None and lease.granted and not self._machine.coordination.clock.is_open(number):
             self._forget(lease, "according to the log, it has expired or was released")
 
     def recheck_all(self) -> None:
         """Recheck all leases after a snapshot has been installed."""
         for number in list(self._held):
             self._recheck(number)
+        self._end_dead(self._machine.coordination.leases.open)
+
+    def end_leases_of(self, dead: list[range]) -> None:
+        """End the leases with ids in these ranges, including those that later log entries open (rule 6)."""
+        self._dead = dead
+        self._end_dead(self._machine.coordination.leases.open)
+
+    def _end_dead(self, leases: Iterable[int]) -> None:
+        dead = sorted(
+            lease
+            for lease in leases
+            if any(lease in ids for ids in self._dead)
+            and lease not in self._ending
+            and lease in self._machine.coordination.leases.open
+        )
+        if dead:
+            self._ending.update(dead)
+            self.end(dead)
 
     def stop(self, why: str) -> None:
         """Mark all leases as lost."""

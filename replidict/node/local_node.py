@@ -109,7 +109,7 @@ class LocalNode(ABC):
         self.history = History(machine, options.history_entries, options.history_bytes)
         self.statistics = Statistics(engine.clock)
         self.proposals = Proposals(engine, options, wake, level, self.statistics)
-        self.reads = Reads(engine, wake)
+        self.reads = Reads(engine, machine.coordination, wake)
         self.leases = HeldLeases(engine, machine, self.proposals)
         self.locks = LockRequests(engine, machine, self.proposals, self.leases)
         self.step_end = StepEnd()

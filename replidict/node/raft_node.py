@@ -26,6 +26,7 @@ from replidict.options import NO_NETWORK, Options
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.listener import EngineListener
 from replidict.status import Status
+from replidict.storage.last_run import LastRun
 from replidict.storage.schema import is_founder_alone
 from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
@@ -53,10 +54,19 @@ class RaftNode(LocalNode, EngineListener):
     feature_level: FeatureLevel
 
     def __init__(
-        self, store: Store, *, codec: Codec, wake: Callable[[], None], **arguments: Unpack[EngineArguments]
+        self,
+        store: Store,
+        *,
+        codec: Codec,
+        wake: Callable[[], None],
+        boot_id: str | None = None,
+        **arguments: Unpack[EngineArguments],
     ) -> None:
         """Load the state from the store. Raises `StorageError` if that fails. After any exception, the caller must
-        close the store."""
+        close the store.
+
+        `boot_id` identifies the clock in `arguments` across restarts (see `operating_system.boot_id`).
+        """
         self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
@@ -64,7 +74,8 @@ class RaftNode(LocalNode, EngineListener):
         self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
         self.feature_level = FeatureLevel(self.engine)
         super().__init__(machine, self.engine, self.feature_level, options, wake)
-        self.cluster_clock = ClockKeeper(self.engine, machine)
+        self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
+        self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)
@@ -87,6 +98,7 @@ class RaftNode(LocalNode, EngineListener):
     @override
     def on_snapshot_installed(self) -> None:
         self.scrubber.restart_pass()
+        self.cluster_clock.on_snapshot_installed()
         super().on_snapshot_installed()
 
     @override
@@ -144,7 +156,7 @@ class RaftNode(LocalNode, EngineListener):
 
     def recover(self) -> None:
         """Apply all log entries that are known to be committed, before the first read. If this node is the only voter,
-        that means the whole log.
+        that means the whole log, and it also ends what has expired meanwhile, and the leases of its last process.
 
         The previous run may have applied more entries before it was killed, and readers may have seen their effects.
         So readers must wait until the copy includes every entry that is already in the log, or until a leader confirms
@@ -158,8 +170,12 @@ class RaftNode(LocalNode, EngineListener):
             engine.apply()
         if self.store.skip_revisions(self.machine):
             self.history.reset()  # watchers may have seen later changes, which are lost
-        last_index = engine.log.last_index
-        while engine.state.members.voters == {engine.address} and engine.state.last_applied < last_index:
+        self._last_run.note_leases(self.leases.ids)
+        self.leases.end_leases_of(self._last_run.dead_leases)
+        last_index, now = engine.log.last_index, self.cluster_clock.now()
+        while engine.state.members.voters == {engine.address} and (
+            engine.state.last_applied < last_index or self.machine.coordination.clock.is_due(now) or self.proposals.busy
+        ):
             self.step()
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)

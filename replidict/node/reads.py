@@ -11,6 +11,7 @@ Rules:
    `Tick` may be lost, so the read index is requested again.
 5. Hiding keys changes neither the revision nor the locks. So `barrier` and `confirm` do wait until the `Tick` is
    applied.
+6. A `Tick` may leave some of the expired keys to later ones. A read waits for those, too.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from functools import partial
 from itertools import count
 
 from replidict.errors import ReplidictError, raise_copy
+from replidict.machine.coordination import CoordinationState
 from replidict.node.interfaces import Consensus
 
 RETRY_PAUSE = 0.02
@@ -33,12 +35,14 @@ class Read:
     """A waiting read. The node's thread calls `done` once, when the read may continue or has failed. If it has failed,
     `error` is set. If `applied` is True, the read also waits for a pending `Tick` to be applied (rule 5)."""
 
-    __slots__ = ("abandoned", "applied", "done", "error")
+    __slots__ = ("abandoned", "applied", "cluster_ms", "done", "error")
 
     def __init__(self, done: Callable[[], object], applied: bool = False) -> None:
         self.done, self.applied = done, applied
         self.error: ReplidictError | None = None
         self.abandoned = False
+        self.cluster_ms = 0
+        """The time up to which expiry must take effect before this read continues, or 0 if that is not known yet."""
 
 
 def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> None:
@@ -60,7 +64,8 @@ def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], obj
 class Reads:
     """The linearizable reads of one process. Any thread may call `submit`. Only the node's thread may use the rest."""
 
-    def __init__(self, engine: Consensus, wake: Callable[[], None]) -> None:
+    def __init__(self, engine: Consensus, coordination: CoordinationState, wake: Callable[[], None]) -> None:
+        self._coordination = coordination
         self._engine, self._wake = engine, wake
         self.new: deque[Read] = deque()
         """Reads for which no read index has been requested yet."""
@@ -131,10 +136,24 @@ class Reads:
             if index > self._engine.state.last_applied and any(read.applied for read in reads):  # rule 5
                 early.append((index, number, [read for read in reads if read.applied]))
                 reads = [read for read in reads if not read.applied]
+            elif index <= self._engine.state.last_applied and self._coordination.has_overdue:
+                reads, later = self._without_overdue(reads)
+                if later:
+                    early.append((self._engine.state.last_applied + 1, number, later))
             for read in reads:
                 read.done()
         for each in early:
             heapq.heappush(self.confirmed, each)
+
+    def _without_overdue(self, reads: list[Read]) -> tuple[list[Read], list[Read]]:
+        """Split reads into those that may continue, and those that must wait for the next entry (rule 6)."""
+        clock = self._coordination.clock
+        ready: list[Read] = []
+        later: list[Read] = []
+        for read in reads:
+            read.cluster_ms = read.cluster_ms or clock.now
+            (later if clock.is_due(read.cluster_ms) and not read.abandoned else ready).append(read)
+        return ready, later
 
     def stop(self, failure: ReplidictError) -> None:
         """Fail all reads, because the node has stopped."""

@@ -208,8 +208,8 @@ class Engine(SyncObj):
 
     def apply(self) -> None:
         """Apply committed entries that are on this node's disk (figure 2, rules for all servers), up to the limits
-        `APPLY_AT_ONCE` and `APPLY_BYTES`. If the leader has asked for a digest at a certain index, stop at that index
-        and compute the digest."""
+        `APPLY_AT_ONCE` and `APPLY_BYTES`, or until they have changed many rows. If the leader has asked for a digest at
+        a certain index, stop at that index and compute the digest."""
         state, machine, digest_comparison = self.state, self.machine, self.digest_comparison
         index, wanted = state.last_applied, digest_comparison.wanted
         last = min(state.commit_index, state.log.durable_index, index + APPLY_AT_ONCE)
@@ -223,8 +223,10 @@ class Engine(SyncObj):
             index = state.last_applied = entry.index
             if outcome is not None:
                 self.listener.on_outcome(outcome)
+            if machine.has_many_changes:
+                break
         changes = machine.take_changes()
-        self.store.record(entries[-1].term, changes)
+        self.store.record(entry.term, changes)
         if index == wanted:
             digest_comparison.make_wanted_digest()
         self.read_index.note_time()

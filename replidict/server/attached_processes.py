@@ -47,13 +47,12 @@ from replidict.protocol.peer_messages import TransferTo
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.request_handler import NO_THREAD, in_parts
 from replidict.status import Status
-from replidict.storage.large_values import stores_value
 from replidict.storage.log import LOG_RETAIN_BYTES
 from replidict.threads import Latch, Workers
 from replidict.transport import unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
-from replidict.version import LEVEL
+from replidict.version import EARLIER_LEVELS, LEVEL, THIS, Release
 
 logger = Logger(__name__)
 
@@ -95,6 +94,7 @@ class _Process:
     def __init__(self, pid: int | None) -> None:
         self.connection: unix.UnixConnection
         self.pid = pid
+        self.release = THIS
         self.accepted = False
         """Whether `Attached` was sent to the process."""
         self.attached = 0
@@ -125,14 +125,15 @@ class _Process:
 
     def note_leases(self, batch: cmd.Batch) -> None:
         """Track the leases that this batch opens or ends. Forget those that the process has confirmed as ended."""
+        # Forget first, because this batch may repeat an `EndLeases` that has not finished.
+        for sequence in [each for each in self._ending if each <= batch.acknowledged]:
+            self.leases -= self._ending.pop(sequence)
         for operation in batch.operations:
             if isinstance(operation, cmd.OpenLease):
                 self.leases.add(operation.lease)
             elif isinstance(operation, cmd.EndLeases):
                 self.leases.update(operation.leases)
                 self._ending.setdefault(batch.sequence, set()).update(operation.leases)
-        for sequence in [each for each in self._ending if each <= batch.acknowledged]:
-            self.leases -= self._ending.pop(sequence)
 
 
 class AttachedProcesses:
@@ -258,6 +259,7 @@ class AttachedProcesses:
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
+        process.release = Release(EARLIER_LEVELS.get(message.release, LEVEL), message.release)
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
             self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
@@ -267,11 +269,8 @@ class AttachedProcesses:
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
                 f"{message.release}, and the two do not understand each other: restart both with the same"
             )
-        elif message.in_use is None and node.machine.level > 2:
-            why = (
-                f"this program has release {message.release} of replidict, and all members of the cluster have a later "
-                "one, whose log it can't read: upgrade it, too"
-            )
+        elif process.release.level < node.machine.level:
+            why = _too_old(process)
         elif message.node_id and (message.cluster_id, message.node_id) != (identity.cluster_id, identity.node_id):
             why = (
                 f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
@@ -326,7 +325,7 @@ class AttachedProcesses:
         if forwarding.alone and not forwarding.has_room(len(command)):
             batch = cmd.decode(command)
             if isinstance(batch, cmd.Batch):
-                others = [each for each in batch.operations if not stores_value(each)]
+                others = [each for each in batch.operations if not each.stored_values()]
                 if len(others) < len(batch.operations):
                     self._reported = None  # report the free space to the processes before they apply this batch
                     # A process of release 0.2.0 expects the results of all operations, or none.
@@ -384,7 +383,7 @@ class AttachedProcesses:
                 why = process.connection.why
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
                 if process.leases:
-                    self._node.leases.submit_until_applied(cmd.EndLeases(sorted(process.leases)))
+                    self._node.leases.end(sorted(process.leases))
             if process.offers_codec and self._relay is not None:
                 self._relay.add(process.connection.detach())
             elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
@@ -453,6 +452,9 @@ class AttachedProcesses:
                 if process.state_at is not None and process.applied >= process.state_at:
                     process.state_at = None
                 return
+            elif process.release.level < engine.machine.level:  # the level has risen since the process attached
+                self._send(process, msg.AttachRefused(_too_old(process)))
+                process.sent = engine.state.last_applied
             elif process.sent < log.start.index:
                 self._begin_state(process)
             else:
@@ -517,7 +519,7 @@ class AttachedProcesses:
             self._handle_disconnects()
             if self._node.proposals.busy:
                 # This empty command is applied after those that end the leases.
-                self._node.leases.submit_until_applied(cmd.EndLeases([]), done.set)
+                self._node.leases.end([], done.set)
             else:
                 done.set()
 
@@ -552,6 +554,13 @@ class AttachedProcesses:
     def join(self) -> None:
         """Wait for requests in progress. Stop the node first, and don't call this in a worker thread."""
         self._workers.join()
+
+
+def _too_old(process: _Process) -> str:
+    return (
+        f"this program has release {process.release.version} of replidict, and all members of the cluster have a later "
+        "one, whose log it can't read: upgrade it, too"
+    )
 
 
 def _size_of(row: msg.Row) -> int:

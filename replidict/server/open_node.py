@@ -26,6 +26,7 @@ from replidict.node.backups import Automatic, Backups
 from replidict.node.futures import Futures
 from replidict.node.local_node import Ticker, Waker
 from replidict.node.raft_node import RaftNode
+from replidict.operating_system import boot_id
 from replidict.options import NO_NETWORK
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.raft.engine import Engine, MakeTransport
@@ -187,8 +188,7 @@ class OpenNode:
         """
         self._closing = self._handed_over = self._abandoned = False
         self.stop_callbacks = StopCallbacks()
-        # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
-        self._to_start = {"threads": True}
+        self._to_start: dict[str, bool] = {}  # empty for now, so that a write in `recover` starts no threads
         self._helpers: list[Automatic | JoinCheck | RegularWork | SupersedeNotifier] = []
         self._security_settings, options = settings.security, settings.options
         with ExitStack() as cleanup:
@@ -211,6 +211,7 @@ class OpenNode:
                 snapshot_directory=directory.path,
                 leader_priority=settings.leader_priority,
                 wake=self._wake,
+                boot_id=boot_id(),
             )
             self.address, self.path = store.identity.address, directory.path
             self._check_founders(settings.founders)
@@ -237,6 +238,8 @@ class OpenNode:
             self._log_writer = LogWriter()
             cleanup.pop_all()
         self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self.directory.check)
+        # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
+        self._to_start = {"threads": True}
         _open_hosts.add(self)
         if not workers_will_be_forked():
             self._start()

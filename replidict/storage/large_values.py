@@ -213,8 +213,3 @@ def values(command: cmd.Command) -> Iterator[bytes]:
     if isinstance(command, cmd.Batch):
         for operation in command.operations:
             yield from operation.stored_values()
-
-
-def stores_value(operation: cmd.Operation) -> bool:
-    """Whether an operation may store a value."""
-    return bool(operation.stored_values())

@@ -188,7 +188,7 @@ class Clock:
 def have_passed(node: RaftNode, milliseconds: int) -> None:
     """Advance this node's view of the cluster's clock to `milliseconds`, unless it is already past that. Runs in the
     node's thread."""
-    node.cluster_clock.set_from_leader(max(milliseconds, node.cluster_clock.now()))
+    node.cluster_clock.skip_to(milliseconds)
 
 
 def nothing_is_due(node: RaftNode) -> bool:

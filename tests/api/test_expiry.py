@@ -43,6 +43,7 @@ from tests.support.clusters import (
     wire_of,
 )
 from tests.support.concurrency import in_child
+from tests.support.state_machine import opened
 
 
 @pytest.fixture(scope="module")
@@ -248,7 +249,7 @@ def reads_of_a_follower() -> tuple[Reads, SimpleNamespace, list[Callable[[int | 
     asked: list[Callable[[int | None], None]] = []
     state = SimpleNamespace(term=1, last_applied=7, is_leader=False)
     engine: Any = SimpleNamespace(clock=lambda: 0.0, state=state, read_index=SimpleNamespace(ask=asked.append))
-    return Reads(engine, lambda: None), state, asked
+    return Reads(engine, opened().coordination, lambda: None), state, asked
 
 
 def test_a_read_asks_again_if_its_leader_is_lost() -> None:
@@ -308,8 +309,9 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         assert host_of(d).node.cluster_clock.next_deadline() == float("inf")
 
 
-def test_a_restart_pauses(tmp_path: Path) -> None:
-    """While all nodes are down, time stands still for ttls. Keys and locks then have as much left as before."""
+def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While all machines are down, time stands still for ttls. Keys and locks then have as much left as before."""
+    monkeypatch.setattr("replidict.server.open_node.boot_id", iter(["first boot", "second boot"]).__next__)
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
         d.set("k", 1, ttl=1.0)

@@ -89,13 +89,14 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
         assert 10_000 < process.connection.queued < 25_000
 
 
-def test_a_program_of_an_earlier_release(tmp_path: Path) -> None:
-    """Once all members run this release, a program of 0.2.0 is refused, because it would stop at the next new entry."""
+@pytest.mark.parametrize(("release", "in_use"), [("0.2.0", None), ("0.3.0", True)])
+def test_a_program_of_an_earlier_release(tmp_path: Path, release: str, in_use: bool | None) -> None:
+    """Once all members run this release, a program of an earlier one is refused, because it would misread the log."""
     with served(tmp_path / "d") as host:
         wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
         with unix.call(tmp_path / "d") as old:
-            said = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, "0.2.0", os.getpid())), 60)
-    assert b"release 0.2.0" in said and b"upgrade it" in said
+            reply = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, release, os.getpid(), in_use=in_use)), 60)
+    assert f"release {release}".encode() in reply and b"upgrade it" in reply
 
 
 @pytest.fixture

@@ -51,6 +51,7 @@ class AllFaults(Nemesis):
             other = random.Random(f"{cluster.seed} refusals")
             kinds += [kind for kind in refusals if other.random() < 0.2]
             kinds += [kind for kind in ("clone", "narrow link") if other.random() < 0.25]
+            kinds += ["outage"] if random.Random(f"{cluster.seed} outage").random() < 0.3 else []
             kinds += [kind for kind in ("disk hangs", "disk of the leader hangs") if other.random() < 0.2]
         pace = rng.choice((0.3, 1.0, 2.0, 5.0)), rng.choice((0.05, 0.5, 2.0, 5.0))
         super().__init__(cluster, rng, drift=drift, kinds=kinds, pace=pace)
@@ -65,6 +66,7 @@ class AllFaults(Nemesis):
             "damaged snapshot": self._damage,
             "backups": self._back_up,
             "clone": self._clone,
+            "outage": self._outage_with_reboots,
             **refusals,
             **(changes or {}),
         }
@@ -84,6 +86,15 @@ class AllFaults(Nemesis):
         if machine.node is None:
             disk_of(machine).full = False
         super()._start(machine)
+
+    def _outage_with_reboots(self) -> bool:
+        """Kill all nodes. Some machines are rebooted, or their disks move to machines with any other uptime, so only
+        the rest can count the downtime."""
+        self._crash_all()
+        for machine in self._cluster.machines.values():
+            if self._rng.random() < 0.5:
+                machine.reboot(self._rng.uniform(1.0, 20_000.0))
+        return True
 
     def _clone(self) -> bool:
         """Start a copy of a running node, often of the leader. The copy may reach only some of the others."""

@@ -41,14 +41,11 @@ class WatchChecks:
         if revision == len(self.truth) - 1:
             return
         ended = [*chain(*state._earlier_events, state._events)]  # keys that expired or whose lease ended
-        if not isinstance(outcome, BatchApplied):
-            self.truth.append(
-                [self._removed(place(each.key), "expire") for each in ended if each.revision == len(self.truth)]
-            )
-            return
         batch = cmd.decode(command)
-        assert isinstance(batch, cmd.Batch) and isinstance(outcome.results, list)
-        for operation, result in zip(batch.operations, outcome.results, strict=True):
+        results = outcome.results if isinstance(outcome, BatchApplied) else []
+        assert isinstance(results, list)
+        for operation, result in zip(batch.operations if results else [], results, strict=True):
+            self._expired(ended)
             if isinstance(operation, cmd.Fenced):
                 operation = operation.operation
             if isinstance(operation, cmd.Expiring):
@@ -60,10 +57,17 @@ class WatchChecks:
                 told = self._done(operation, result)
             if told is not None:
                 self.truth.append(told)
+        self._expired(ended)
         if revision != len(self.truth) - 1:
             raise Violation(
                 "watch", f"{machine.address}: {batch} leads to revision {revision}, not {len(self.truth) - 1}"
             )
+
+    def _expired(self, events: list[KeyChange]) -> None:
+        """Record the next revisions, as long as they are expiries. `CoordinationChecks` makes sure that none is
+        early."""
+        while keys := [each.key for each in events if each.revision == len(self.truth) and each.kind == "expire"]:
+            self.truth.append([self._removed(place(key), "expire") for key in keys])
 
     def _done(self, operation: cmd.Operation, result: cmd.Result) -> list[Told] | None:
         """Return the changes made by an operation with this result, or None if it changed nothing."""

@@ -10,6 +10,7 @@ from replidict.node.proposals import Write
 from replidict.node.reads import Read
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
+from tests.simulator.check_watches import LEASED
 from tests.simulator.checked_cluster import Cluster, cluster_of
 from tests.simulator.scenarios import a_leader, until
 
@@ -25,7 +26,8 @@ def _store(machine: Machine, keys: list[str], ttl: float | None, lease: int | No
     cluster = cluster_of(machine)
     for key in keys if ttl else ():
         cluster.checker.coordination.promised(key, ttl)
-    writes = [cmd.Expiring(cmd.Put(encode_key(key), encode("v")), ttl and milliseconds(ttl), lease) for key in keys]
+    value = LEASED if lease else encode("v")
+    writes = [cmd.Expiring(cmd.Put(encode_key(key), value), ttl and milliseconds(ttl), lease) for key in keys]
     write = Write(cmd.Transact([], writes), 100, lambda: None)
     machine.node.proposals.submit(write)
     until(cluster, lambda: write.result is not None, "the keys are stored")
@@ -142,6 +144,23 @@ def many_keys_expire_together(cluster: Cluster) -> None:
     _pass(cluster, 1.0)
     if seen != [0]:
         raise Violation("never late", f"the read saw {seen} expired keys")
+
+
+def a_follower_catches_up_with_a_mass_expiry(cluster: Cluster) -> None:
+    """It finds all the `Tick` entries in its log at once, and still applies only a piece at a time."""
+    cluster.start()
+    first = a_leader(cluster)
+    follower = next(machine for machine in cluster.machines.values() if machine is not first)
+    _store(first, [f"key {number}" for number in range(3 * PIECE)], 1.0)
+    a_leader(cluster)
+    follower.crash()
+    until(cluster, lambda: not first.node.machine.items, "they have expired")
+    follower.start()
+    sizes, record = [], follower.node.store.record
+    follower.node.store.record = lambda term, changes: (sizes.append(len(changes.rows)), record(term, changes))
+    until(cluster, lambda: not follower.node.machine.items, "it has caught up")
+    if max(sizes) > PIECE:
+        raise Violation("manners", f"{follower.address} removed {max(sizes)} keys without attending to anything else")
 
 
 def a_lease_with_many_keys_is_revoked(cluster: Cluster) -> None:

@@ -240,6 +240,7 @@ class Machine:
         self.paused = False
         self.powered = True
         self.incarnation = 0
+        self.boot_id = f"{self.name} 0"
         self.lag = 0.0
         self.slowness = 1.0
         self.next_hang = 0.0
@@ -298,9 +299,11 @@ class Machine:
                 return since + (shown - showed) / rate
         return self._clock[0][0] - (self._clock[0][1] - shown)
 
-    def _reboot(self) -> None:
-        """Restart the clock with a new offset, after a power failure."""
-        self._clock = [(self.cluster.loop.now, self.rng.uniform(1.0, 100.0), self._clock[-1][2])]
+    def reboot(self, uptime: float) -> None:
+        """Restart the clock at `uptime` seconds, with a new boot id, while the process is not running. To the node,
+        that is the same as moving its disk to another machine."""
+        self.boot_id = f"{self.name} {self.incarnation} {self.cluster.loop.now}"
+        self._clock = [(self.cluster.loop.now, uptime, self._clock[-1][2])]
 
     def set_rate(self, rate: float) -> None:
         """Change the speed of the clock."""
@@ -345,6 +348,7 @@ class Machine:
                 snapshot_directory=self.directory,
                 leader_priority=self.leader_priority,
                 wake=self.wake,
+                boot_id=self.boot_id,
             )
         except StorageError as error:
             raise Violation("restart", f"{self.address} can't start on what it wrote itself: {error}") from error
@@ -396,7 +400,7 @@ class Machine:
         self.cluster.trace.note(self.address, "crash")
         self._abandon(node)
         if silently:
-            self._reboot()
+            self.reboot(self.rng.uniform(1.0, 100.0))
 
     def _abandon(self, node: SimulatedNode) -> None:
         """Release the resources of a killed process. Its files are closed without a commit."""

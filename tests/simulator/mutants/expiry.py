@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from replidict.machine.coordination import CoordinationState
+from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.leases import HeldLeases
 from replidict.node.reads import Reads
@@ -76,3 +77,9 @@ def revoke_until_the_lease_has_ended() -> Replacements:
     """A revocation counts as done after its first piece."""
     original = CoordinationState.end_leases
     yield CoordinationState, "end_leases", lambda self, op: original(self, op) or 0
+
+
+@mutant("manners", scenario=scenarios.a_follower_catches_up_with_a_mass_expiry)
+def apply_a_piece_at_a_time() -> Replacements:
+    """A node that is behind applies all pieces in one go."""
+    yield StateMachine, "has_many_changes", False

@@ -1,0 +1,124 @@
+"""The file `last-run`, from which a restarted node learns how long it was down, and which leases have lost their
+holder.
+
+Rules:
+
+1. The file counts only for the same node, under the same boot id, and if the boot clock has not gone back. So it is
+   never synced: after a power cut it doesn't count anyway. If it is missing or damaged, expiry is merely late.
+2. It stores an offset: the cluster's time minus the boot clock. The offset must never be too large for the entries in
+   the log, or keys would expire early. So a smaller offset is written before the entries that come with it, and the
+   file doesn't count if the log has entries of a later term, for instance because an older release ran in between.
+3. The offset changes only a little while a node runs, so the file is rarely written.
+4. The earlier processes are dead if they had this very directory, because this process now has its lock. A copy of the
+   directory proves nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from replidict.operating_system import BINARY
+from replidict.storage.store import Store
+
+NAME = "last-run"
+
+SIZE = 1000
+"""The file is padded to this many bytes, so that it can be overwritten in place, even if the disk is full."""
+
+RUNS = 4
+"""For how many runs the lease ids are remembered. A run may end before it has ended the leases of the previous one."""
+
+
+class _Run(msgspec.Struct):
+    boot_id: str
+    node: tuple[str, str]
+    """The ids of the cluster and of the node."""
+    directory: tuple[int, int]
+    """The directory's device and inode."""
+    written_at: float = 0.0
+    """The time on the boot clock."""
+    term: int = 0
+    offset: int | None = None
+    """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
+    leases: list[tuple[int, int]] = []
+    """The start and the end of each range from which a process has taken its lease ids."""
+
+
+class LastRun:
+    """What the previous run of a node has recorded, and what this one records for the next."""
+
+    def __init__(self, store: Store, directory: Path, boot_id: str | None, clock: Callable[[], float]) -> None:
+        """`clock` is the boot clock. If `boot_id` is None, nothing is read or written."""
+        self._path, self._clock = directory / NAME, clock
+        self._known_boot = boot_id is not None
+        self._run = run = _Run(boot_id or "", (store.identity.cluster_id, store.identity.node_id), _inode(directory))
+        last = self._read() if self._known_boot else None
+        if last is not None and self._counts(last):
+            if self._covers(last, store):
+                run.term, run.offset = last.term, last.offset
+            if last.directory == run.directory:
+                run.leases = last.leases
+        self.dead_leases = [range(*each) for each in run.leases]
+        """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
+
+    def _counts(self, last: _Run) -> bool:
+        return (last.boot_id, last.node) == (self._run.boot_id, self._run.node) and last.written_at <= self._clock()
+
+    @staticmethod
+    def _covers(last: _Run, store: Store) -> bool:
+        """Whether the recorded offset is valid for all entries in the log (rule 2)."""
+        return store.log.last_term <= last.term <= store.term
+
+    @property
+    def offset(self) -> int | None:
+        """The cluster's time minus the boot clock, in milliseconds, or None if it is unknown."""
+        return self._run.offset
+
+    def note_offset(self, term: int, offset: int, tolerance: int = 0) -> None:
+        """Record the offset that is valid in this term (rule 2). To save writes, the recorded offset may be too small
+        by up to twice `tolerance` milliseconds."""
+        run = self._run
+        if run.term != term or run.offset is None or not 0 <= offset - run.offset <= 2 * tolerance:
+            run.term, run.offset = term, offset - tolerance
+            self._write()
+
+    def note_leases(self, ids: range) -> None:
+        """Record the range from which this process takes its lease ids."""
+        self._run.leases = [*self._run.leases, (ids.start, ids.stop)][-RUNS:]
+        self._write()
+
+    def _read(self) -> _Run | None:
+        with suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
+            checksum, data = file.read(4), file.read(SIZE)
+            if checksum == zlib.crc32(data).to_bytes(4):
+                return msgspec.json.decode(data, type=_Run)
+        return None
+
+    def _write(self) -> None:
+        if not self._known_boot:
+            return
+        self._run.written_at = self._clock()
+        data = msgspec.json.encode(self._run).ljust(SIZE)
+        try:
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | BINARY, 0o600)
+            try:
+                os.write(descriptor, zlib.crc32(data).to_bytes(4) + data)
+            finally:
+                os.close(descriptor)
+        except OSError:
+            with suppress(OSError):  # if this fails, too, the node can't store any more entries either
+                self._path.unlink()
+
+
+def _inode(directory: Path) -> tuple[int, int]:
+    try:
+        found = directory.stat()
+    except OSError:
+        return 0, 0  # the directory was just removed, which the node is about to notice
+    return found.st_dev, found.st_ino

@@ -1,0 +1,119 @@
+"""What a node concludes from being reopened: how long it was down, and that its previous process is dead."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from replidict import ReplicatedDict, operating_system
+from replidict.server import open_node
+from replidict.storage import last_run
+from tests.support.concurrency import run
+
+pytestmark = pytest.mark.skipif(operating_system.boot_id() is None, reason="this system has no boot id")
+
+HOUR = 3600
+
+
+@pytest.fixture
+def shift_clock(monkeypatch):
+    """Shifts the boot clock of the nodes that are opened from now on."""
+    return lambda seconds: monkeypatch.setattr(open_node, "clock", lambda: operating_system.clock() + seconds)
+
+
+@pytest.fixture
+def path(tmp_path):
+    """A directory with one key that has less than an hour to live, and one that has ten hours."""
+    with ReplicatedDict(tmp_path / "d") as d:
+        d.set("brief", 1, ttl=HOUR - 1)
+        d.set("long", 1, ttl=10 * HOUR)
+        d.backup(tmp_path / "backup")
+    return tmp_path / "d"
+
+
+def hours_counted(path):
+    with ReplicatedDict(path) as d:
+        return round(10 - d.ttl("long") / HOUR)
+
+
+def test_downtime_counts(path, shift_clock):
+    """What has expired meanwhile is gone at the very first read. Outages add up."""
+    shift_clock(HOUR)
+    with ReplicatedDict(path) as d:
+        assert list(d) == ["long"]
+    shift_clock(3 * HOUR)
+    assert hours_counted(path) == 3
+
+
+@pytest.mark.parametrize("boot_id", ["another", None])
+def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
+    """With another boot id, or none, the clock may be that of another machine."""
+    shift_clock(HOUR)
+    monkeypatch.setattr(open_node, "boot_id", lambda: boot_id)
+    assert hours_counted(path) == 0
+
+
+def test_nothing_counts_after_a_restore(path, shift_clock):
+    """That is so even if the old node's record finds its way into the new directory."""
+    ReplicatedDict.restore(path.with_name("backup"), path.with_name("restored"))
+    shutil.copy(path / last_run.NAME, path.with_name("restored"))
+    shift_clock(HOUR)
+    assert hours_counted(path.with_name("restored")) == 0
+
+
+@pytest.mark.parametrize("damage", [lambda data: b"", lambda data: data.replace(b'"offset":-', b'"offset": ')])
+def test_nothing_counts_if_the_record_is_damaged(path, shift_clock, damage):
+    """The node opens all the same."""
+    record = path / last_run.NAME
+    record.write_bytes(damage(record.read_bytes()))
+    shift_clock(HOUR)
+    assert hours_counted(path) == 0
+
+
+def test_the_wall_clock_does_not_count(path, monkeypatch):
+    """Setting the date changes no ttl."""
+    monkeypatch.setattr("time.time", lambda: 4e9)
+    assert hours_counted(path) == 0
+
+
+def test_a_time_namespace_has_a_boot_id_of_its_own():
+    """Processes share the id only if they share the boot clock."""
+    program = [sys.executable, "-c", "from replidict.operating_system import boot_id; print(boot_id())"]
+    assert subprocess.check_output(program, text=True).strip() == operating_system.boot_id()
+    unshare = ["unshare", "--user", "--map-root-user", "--time", "--boottime", str(HOUR), "--fork"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True).returncode:
+        pytest.skip("time namespaces can't be made here")
+    assert subprocess.check_output([*unshare, *program], text=True).strip() != operating_system.boot_id()
+
+
+KILLED_WORKER = """
+import os, sys, threading, time
+from replidict import ReplicatedDict
+from tests.support.clusters import node_of
+d = ReplicatedDict(sys.argv[1])
+jobs, lease, lock = d.queue("jobs/", ttl=900), d.lease(ttl=900), d.lock("x", ttl=900)
+d.set("worker", 1, lease=lease)
+lock.acquire()
+threading.Thread(target=jobs.get).start()
+while not node_of(d).machine.coordination.queues.waiting:
+    time.sleep(0.01)
+os.kill(os.getpid(), 9)
+"""
+
+
+def test_the_leases_of_the_previous_process_end_at_once(tmp_path):
+    """After a kill -9, its keys and locks are gone, and a new job doesn't go to its waiting request. In a copy of the
+    directory they stay, because the process might still be running on the original."""
+    assert run(KILLED_WORKER, str(tmp_path / "d")).returncode == -9
+    shutil.copytree(tmp_path / "d", tmp_path / "copy")
+    with ReplicatedDict(tmp_path / "copy") as d:
+        d["flush"] = 1
+        assert "worker" in d and len(d.locks()) == 1
+    with ReplicatedDict(tmp_path / "d") as d:
+        assert "worker" not in d and not d.locks()
+        jobs = d.queue("jobs/")
+        jobs.put("new")
+        assert jobs.get(timeout=60).attempts == 1
