@@ -47,6 +47,7 @@ nav:
       - coordination.md
       - asyncio.md
       - Several processes: processes.md
+      - Codecs: codecs.md
       - busy-programs.md
       - errors.md
       - logging.md

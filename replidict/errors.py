@@ -147,14 +147,15 @@ class EncodingError(ReplidictError, TypeError):
 
 
 class DecodingError(EncodingError):
-    """A stored value can't be decoded on this machine. Time zone data may be missing, or `codec=` may have a bug.
+    """A stored value can't be decoded on this machine. Time zone data may be missing, the value may have been
+    written with a different `codec=`, or the codec may have a bug.
 
     Nothing was changed, unless the error message says that the value was removed. Fix the machine or the codec, or
     decode `data` on another machine.
 
     Attributes:
         key: The key of the value.
-        data: The stored bytes of the value.
+        data: The bytes that the value's codec produced.
     """
 
     def __init__(self, text: str, key: object = None, data: bytes = b"") -> None:

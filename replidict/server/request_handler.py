@@ -174,8 +174,8 @@ T = TypeVar("T")
 
 
 class RequestHandler:
-    """Handles the requests of one node's clients. Only the node's thread may call `hear` and `over`. Any thread may
-    call `close` and `join`."""
+    """Handles the requests of one node's clients. Only the node's thread may call `on_request` and
+    `on_over`. Any thread may call `close` and `join`."""
 
     def __init__(
         self,
@@ -199,16 +199,16 @@ class RequestHandler:
         self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
         for left in directory.glob(f"{ASKED}*"):
             remove(left)  # an earlier process was killed during a backup
-        clients.on_request, clients.on_over = self.hear, self.over
+        clients.on_request, clients.on_over = self.on_request, self.on_over
 
-    def hear(self, client: int, request: Request) -> None:
+    def on_request(self, client: int, request: Request) -> None:
         """Answer a status request at once. Pass any other request to a worker thread."""
         if isinstance(request, msg.GetStatusRequest):
             self._end(client, msg.StatusAnswer(request.id, self._status()))
         elif not self._put(client, request, clock() + request.timeout):
             self._end(client, msg.FailedAnswer(request.id, "ReplidictError", NO_THREAD))
 
-    def over(self, client: int, request: Request) -> None:
+    def on_over(self, client: int, request: Request) -> None:
         """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
         handling it."""
         if any(pool.withdraw((client, request.id)) for pool in self._pools.values()):
@@ -469,20 +469,20 @@ class RequestHandler:
             raise ReplidictError(f"{address} is the member {known}, spelled in another way: start it as {known}")
         if (too_old := self._node.feature_level.too_old(address, release)) is not None:
             raise ReplidictError(too_old)
-        said = self._cluster.admit(address, request.node_id, request.voter, left)
-        members = said.configuration()
+        admitted = self._cluster.admit(address, request.node_id, request.voter, left)
+        members = admitted.configuration()
         return msg.JoinedAnswer(
-            request.id, self._node.store.identity.cluster_id, said.index,
+            request.id, self._node.store.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers,
         )  # fmt: skip
 
     def _on_successor(self, request: msg.SupersedeRequest) -> None:
         # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
         at = dt.datetime.fromisoformat(request.at).isoformat()
-        said = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
-        _check_id("successor", said.successor)
-        _check_id("node_id", said.node_id)
-        self._node.call_and_wait(lambda: self._node.engine.superseded.hear(said))
+        notice = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
+        _check_id("successor", notice.successor)
+        _check_id("node_id", notice.node_id)
+        self._node.call_and_wait(lambda: self._node.engine.superseded.hear(notice))
 
     # -- backups ------------------------------------------------------------------------------------------------------
 

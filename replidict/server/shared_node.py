@@ -76,9 +76,9 @@ GRACE = 2.0
 class AttachedAdmin:
     """Changes members and makes backups for one attached process. Must not be called from a node's thread."""
 
-    def __init__(self, node: AttachedCopy, patience: float) -> None:
-        """`patience` is the timeout for requests that have none of their own, in seconds."""
-        self.node, self._timeout = node, patience
+    def __init__(self, node: AttachedCopy, timeout: float) -> None:
+        """`timeout` is the timeout for requests that have none of their own, in seconds."""
+        self.node, self._timeout = node, timeout
 
     def hand_over(self, to: str | None, seconds: float) -> None:
         """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the host
@@ -97,21 +97,21 @@ class AttachedAdmin:
     def members(self) -> tuple[Member, ...]:
         """Return all members of the cluster."""
         deadline = clock() + self._timeout
-        while (said := self._ask(msg.GetMembers, max(deadline - clock(), 0.0))) is None:
+        while (reply := self._ask(msg.GetMembers, max(deadline - clock(), 0.0))) is None:
             if clock() >= deadline:
                 raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
-        return tuple(said.members)
+        return tuple(reply.members)
 
     def make(self, path: str | os.PathLike[str]) -> Backup:
         """Have the host write a backup to this path."""
         target = os.fspath(expand_home(path).absolute())
-        said = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
-        if said is None or said.backup is None:
+        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
+        if reply is None or reply.backup is None:
             raise ReplidictError(
                 f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
                 "Try again"
             )
-        made = Backup(Path(said.backup[0]), *said.backup[1:])
+        made = Backup(Path(reply.backup[0]), *reply.backup[1:])
         if not made.path.is_file() or made.path.stat().st_size != made.size:
             raise ReplidictError(
                 f"{target}: the process that runs the node has written the backup, but this program does not find it "
@@ -132,27 +132,27 @@ class AttachedAdmin:
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
         answers: list[msg.Reply | None] = []
-        heard = Latch()
+        answered = Latch()
 
-        def hear(answer: msg.Reply | None) -> None:
+        def on_reply(answer: msg.Reply | None) -> None:
             answers.append(answer)
-            heard.set()
+            answered.set()
 
-        while not node.call_and_wait(lambda: node.engine.request(make, hear)):
+        while not node.call_and_wait(lambda: node.engine.request(make, on_reply)):
             if clock() >= deadline:
                 raise NotCommitted(
                     f"no process on this machine runs the node, and none began to within {rounded(seconds)} s: nothing "
                     "was asked and nothing is changed"
                 )
             time.sleep(PAUSE)
-        while not heard.wait(max(deadline - clock(), 0.0) + GRACE):
+        while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
             standing = node.engine.standing
             if not lasting or standing is None or clock() > standing.at + GRACE + self._timeout:
                 return None
-        said = answers[0]
-        if said is not None:
-            msg.raise_error(said)
-        return said
+        reply = answers[0]
+        if reply is not None:
+            msg.raise_error(reply)
+        return reply
 
 
 # -- shared node ------------------------------------------------------------------------------------------------------
@@ -192,17 +192,17 @@ class SharedNode:
         settings: msg.NodeSettings | None,
         codec: Codec,
         options: Options,
-        patience: float,
+        timeout: float,
     ) -> None:
         """Connect to the node process, or start it with these settings. If `settings` is None, wait until another
         program has started it.
 
         Raises `ValueError` if the node runs with different settings, or `ReplidictError` if no node process answers
-        within `patience` seconds. If the node process can't open the node, raises the error that it reports.
+        within `timeout` seconds. If the node process can't open the node, raises the error that it reports.
         """
         self.path = absolute(path)
         self.stop_callbacks = StopCallbacks()
-        self._settings, self._attach_only, self._timeout = settings, settings is None, patience
+        self._settings, self._attach_only, self._timeout = settings, settings is None, timeout
         self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
         self._log_throttle = LogThrottle(str(self.path))
         self._closing = False
@@ -242,9 +242,9 @@ class SharedNode:
             sock = self._find(PAUSE)
             if sock is not None:
                 with suppress(OSError):  # raised if the node process is stopping, or hangs
-                    if said := unix.ask(sock, hello, max(deadline - clock(), PAUSE)):
+                    if body := unix.ask(sock, hello, max(deadline - clock(), PAUSE)):
                         self._unused = sock
-                        refusal = self._check(msg.decode_from_host(said))
+                        refusal = self._check(msg.decode_from_host(body))
                         if refusal is None:
                             return
                         self._unused = None
@@ -267,7 +267,7 @@ class SharedNode:
                 )
         return self.node.copy_timeout(self._timeout)
 
-    def _check(self, said: msg.FromHost) -> ValueError | ReplidictError | None:
+    def _check(self, reply: msg.FromHost) -> ValueError | ReplidictError | None:
         """Check the node's address and options. Errors that the caller should retry are returned, not raised:
         mismatched options, and too many processes having the dict open. Both can be temporary, because after a server
         reload, the old workers may keep the old node running for a moment.
@@ -275,22 +275,22 @@ class SharedNode:
         Raises `ValueError` if the node has a different address or cluster, and `StorageError` if it refuses
         this program.
         """
-        if isinstance(said, msg.AttachRefused):
-            if said.try_again:
-                return ReplidictError(said.why)
-            raise StorageError(said.why)
-        assert isinstance(said, msg.Attached)
+        if isinstance(reply, msg.AttachRefused):
+            if reply.try_again:
+                return ReplidictError(reply.why)
+            raise StorageError(reply.why)
+        assert isinstance(reply, msg.Attached)
         wanted = self._settings
         if wanted is not None:
-            if wanted.address != NO_NETWORK and named_among([said.address], wanted.address) != said.address:
-                raise another_address(self.path, said.address, wanted.address, said.address == NO_NETWORK)
-            if said.alone:
+            if wanted.address != NO_NETWORK and named_among([reply.address], wanted.address) != reply.address:
+                raise another_address(self.path, reply.address, wanted.address, reply.address == NO_NETWORK)
+            if reply.alone:
                 if len(wanted.founders) > 1:
-                    raise founded_alone(self.path, said.address)
+                    raise founded_alone(self.path, reply.address)
                 _, join = joining(wanted)
                 if join is not None:
-                    join.check_joined(self.path, {said.cluster_id}, [said.address])
-            options = wanted.options if said.settings is None else said.settings.options
+                    join.check_joined(self.path, {reply.cluster_id}, [reply.address])
+            options = wanted.options if reply.settings is None else reply.settings.options
             for name, ours in vars(wanted.options).items():
                 theirs = getattr(options, name)
                 if ours == theirs or name.startswith("history_"):  # each program keeps its own history
@@ -302,21 +302,21 @@ class SharedNode:
                 if name in ("durability", "lease_reads"):
                     return ValueError(f"{self.path}: {why}")
                 self._log_throttle.log(name, clock(), why)
-        self._learn(said)
+        self._learn(reply)
         return None
 
-    def _learn(self, said: msg.Attached) -> None:
+    def _learn(self, attached: msg.Attached) -> None:
         """Remember the node process's settings, so that this program can restart that process if it exits.
         `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
         program was given the node's `address=`."""
-        if said.wants_codec and not isinstance(self._codec, FaithfulCodec) and not workers_will_be_forked():
+        if attached.wants_codec and not isinstance(self._codec, FaithfulCodec) and not workers_will_be_forked():
             self._offer_codec()
         if self._attach_only:
             return
-        self._compare_security(said)
-        if said.settings is not None:
-            self._settings = said.settings
-        elif said.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
+        self._compare_security(attached)
+        if attached.settings is not None:
+            self._settings = attached.settings
+        elif attached.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
             self._settings = None
 
     def _offer_codec(self) -> None:

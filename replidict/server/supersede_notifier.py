@@ -41,10 +41,10 @@ TEXT_MAX = 1000  # the maximum length of a member's error message in the log, in
 class SupersedeNotifier(OwnThread):
     """The thread that looks for a member of an old cluster at one address."""
 
-    def __init__(self, node: RaftNode, security: Security, place: str, old: dict[str, schema.Recovered]) -> None:
+    def __init__(self, node: RaftNode, security: Security, address: str, old: dict[str, schema.Recovered]) -> None:
         """`old` maps the id of each old cluster to the record of its recovery."""
-        super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {place}")
-        self._node, self._security, self._place, self._old = node, security, place, old
+        super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {address}")
+        self._node, self._security, self._address, self._old = node, security, address, old
         self._stopping = Latch()
         self._timeouts = Timeouts.of(node.engine.state.options)
         self._last_logged = ""  # the last line logged
@@ -55,14 +55,14 @@ class SupersedeNotifier(OwnThread):
         self._stopping.set()
 
     def _watch(self) -> None:
-        place = self._place
+        address = self._address
         pause, longest = BACKOFF
         while not self._stopping.wait(POLL_INTERVAL * self._node.engine.state.options.election_timeout):
             self._log_throttle.tick(self._node.engine.clock())
-            if place in self._node.engine.state.members.all:
+            if address in self._node.engine.state.members.all:
                 continue
             try:
-                with Client(place, security=self._security, timeout=self._timeouts.handshake) as client:
+                with Client(address, security=self._security, timeout=self._timeouts.handshake) as client:
                     if client.cluster_id in self._old:
                         open_closed_in_child(lambda: client)
                         self._notify(client, self._old[client.cluster_id])
@@ -100,7 +100,7 @@ class SupersedeNotifier(OwnThread):
         """Log a message about the address, unless it repeats the previous message (rule 3)."""
         if self._last_logged != text:
             self._last_logged = text
-            about = f"who was at {self._place} before the quorum was lost"
+            about = f"who was at {self._address} before the quorum was lost"
             self._log_throttle.log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
 
 
@@ -112,5 +112,5 @@ def supersede_notifiers(
     old = schema.old_clusters(recovered)
     for cluster_id in old:
         security.stretch(cluster_id)  # takes 0.1 s, so derive and cache the key now
-    places = {address for each in old.values() for address in each.members} - {node.engine.address}
-    return [SupersedeNotifier(node, security, place, old) for place in sorted(places)]
+    addresses = {address for each in old.values() for address in each.members} - {node.engine.address}
+    return [SupersedeNotifier(node, security, address, old) for address in sorted(addresses)]
