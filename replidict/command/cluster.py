@@ -117,14 +117,14 @@ def members(client: Client, as_json: bool) -> None:
 
 @click.command()
 @click.argument("address")
-@click.option("--no-vote", is_flag=True, help="It will never count towards a majority.")
+@click.option("--no-vote", is_flag=True, help="Add a read replica, which doesn't vote.")
 @as_json_option
 @asking
 def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
     """Add a node to the cluster before starting it.
 
-    ADDRESS is where the others will reach it. It becomes a voter once it runs and
-    has caught up. Start it with --join.
+    ADDRESS is where the other members will reach the node. Start the node with --join. It becomes a voter
+    once it has caught up.
     """
     client.request(lambda i, t: msg.AddPeerRequest(i, t, address, not no_vote), msg.DoneAnswer)
     words = f"{address} is a member: start it with --join, if it is not running yet."
@@ -133,7 +133,7 @@ def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
 
 @click.command()
 @click.argument("address")
-@click.option("--force", is_flag=True, help="Even if that stops all writes, because no majority is left.")
+@click.option("--force", is_flag=True, help="Remove it even if no working majority remains.")
 @as_json_option
 @reaching
 def remove(connect: Callable[..., Client], address: str, force: bool, as_json: bool) -> None:
@@ -162,7 +162,7 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
 def transfer(client: Client, address: str | None, as_json: bool) -> None:
     """Transfer leadership to another voter.
 
-    The default is the voter with the most complete log.
+    Without ADDRESS, the voter with the most complete log becomes the leader.
     """
     client.request(lambda i, t: msg.TransferRequest(i, t, address), msg.DoneAnswer)
     leader = address
@@ -180,7 +180,7 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 @as_json_option
 @asking
 def locks(client: Client, as_json: bool) -> None:
-    """List who holds which lock, and how many wait for it."""
+    """List the locks with their holders and waiters."""
     found = client.request(msg.GetLocksRequest, msg.LocksAnswer).locks
     hint_without_leader(client, "this list may be out of date")
     if as_json:
@@ -199,11 +199,11 @@ def locks(client: Client, as_json: bool) -> None:
 @as_json_option
 @asking
 def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> None:
-    """Take the lock NAME from the holder with this TOKEN.
+    """Take a lock away from its holder.
 
-    The holder learns that it lost the lock, and its writes with fence= fail. TOKEN is
-    what `locks` shows, so a newer holder keeps the lock. The exit status is 1
-    if it is not held with that token.
+    TOKEN is the fencing token that `replidict locks` shows. The holder learns that it has lost the lock, and
+    its writes with fence= fail. If the lock has changed hands in the meantime, the new holder keeps it, and
+    the exit status is 1.
     """
     held = client.request(lambda i, t: msg.BreakLockRequest(i, t, name, fencing_token), msg.ConditionAnswer).held
     if as_json:
@@ -239,10 +239,10 @@ class Measured(NamedTuple):
 @as_json_option
 @reaching
 def bench(connect: Callable[[], Client], seconds: float, connections: int, size: int, as_json: bool) -> None:
-    """Measure a running cluster. This writes to it and puts load on it.
+    """Measure the throughput and latency of a cluster.
 
-    The keys begin with "replidict-bench/" and are removed at the end. Network and
-    this Python process are part of what is measured.
+    This puts load on the cluster. It writes keys that begin with "replidict-bench/", and deletes them at the
+    end. The results include the time spent in the network and in this process.
     """
     value = encode(bytes(size))
     operations: dict[str, Callable[[bytes, int, float], msg.Request]] = {

@@ -151,15 +151,18 @@ def _field(name: str, value: Any) -> str:
 @click.command("inspect")
 @click.argument("data", type=PATH)
 @click.option(
-    "-n", "--entries", type=click.IntRange(0, NUMBER_MAX), default=0, help="Show this many of the last log entries."
+    "-n",
+    "--entries",
+    type=click.IntRange(0, NUMBER_MAX),
+    default=0,
+    help="Also show this many of the latest log entries.",
 )
 @as_json_option
 def inspect_node(data: Path, entries: int, as_json: bool) -> None:
-    """Show what is on the disk of a stopped node, and check it.
+    """Check the directory of a stopped node, or a backup.
 
-    DATA is the node's directory, or a backup. Nothing in it is changed. The exit
-    status is 5 if the node would refuse to start with it, 8 if it was removed from
-    its cluster, or the cluster was recovered without it.
+    DATA is only read, never changed. Exits with status 5 if the data is damaged or in use, and with 8 if the
+    node was removed or its cluster was recovered without it.
     """
     if data.is_file():
         _show_backup(check(data), as_json)
@@ -275,17 +278,19 @@ def _as_dict(found: Inspected) -> dict[str, object]:
 @click.argument("data", type=PATH)
 @click.argument("others", metavar="[OTHER_DATA]...", type=PATH, nargs=-1)
 @click.option("--address", metavar="HOST:PORT", help="Where the node will listen.  [default: as before]")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @as_json_option
 def recover(data: Path, others: tuple[Path, ...], address: str | None, yes: bool, as_json: bool) -> None:
-    """Found a new cluster from the survivors of a lost quorum.
+    """Start a new cluster after losing the majority.
 
-    Use this if a majority of the nodes is gone for good. Data that only they had is lost.
-    DATA is the directory of the survivor with the most complete log, OTHER_DATA are
-    those of all other survivors. All must be stopped. DATA becomes the only member
-    of a new cluster, and the others are never opened again. A node that is not named is
-    stopped once DATA runs and can reach it. Until then it may continue the old cluster:
-    make sure that it is never started.
+    Use this only if most nodes are gone for good. Writes that only they had are lost.
+
+    Stop all surviving nodes first. DATA is the directory of the survivor with the most complete log, and
+    becomes the only member of the new cluster. OTHER_DATA are the directories of all other survivors, which
+    can't be opened again afterwards.
+
+    Make sure that no other old node ever starts: it could continue the old cluster until the new one reaches
+    it and stops it.
     """
     at = None if address is None else member_of(address)
     with survivors(data, others) as found:
@@ -386,8 +391,8 @@ def _print_consequences(found: Survivors) -> None:
 def backup(client: Client, file: Path, as_json: bool) -> None:
     """Back up a node's data to a new FILE.
 
-    The backup has every write completed on that node, and is verified. An existing
-    file is never replaced. `replidict restore` founds a new cluster from it.
+    The backup contains every write that has completed on that node, and is verified. An existing file is
+    never overwritten. To use the backup, run `replidict restore`.
     """
     _check_is_file(file)
     try:
@@ -427,10 +432,10 @@ def _receive(client: Client, temporary: Path) -> Snapshot:
 @click.option("--address", metavar="HOST:PORT", help="Address of the new node.  [default: no network]")
 @as_json_option
 def restore(backup: Path, data: Path, address: str | None, as_json: bool) -> None:
-    """Found a new cluster from a backup.
+    """Start a new cluster from a backup.
 
-    BACKUP is a file that `replidict backup` or a node wrote. DATA is the directory
-    to create for the new cluster's first node, which others can join.
+    BACKUP is a file from `replidict backup`, or an automatic snapshot. DATA is the directory to create for
+    the first node, which other nodes can then join.
     """
     _check_is_file(backup)
     restore_backup(backup, data, NO_NETWORK if address is None else member_of(address))

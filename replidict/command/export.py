@@ -71,10 +71,10 @@ class Output:
 @click.argument("prefix", type=utf8, default="")
 @asking
 def export(client: Client, prefix: str) -> None:
-    """Print the entries whose keys begin with PREFIX, for `import`.
+    """Export all keys, or those that begin with PREFIX.
 
-    The output is a consistent snapshot in insertion order, one line of JSON per
-    entry. It includes types and remaining times to live.
+    Prints a consistent snapshot as JSON Lines, in insertion order, for `replidict import`. It includes each
+    value's type and remaining time to live.
     """
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.

@@ -115,7 +115,7 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 @as_json_option
 @reaching
 def import_file(connect: Callable[[], Client], file: str, prefix: str, file_format: str | None, as_json: bool) -> None:
-    """Import an export, a settings file, or keys from etcd or Consul.
+    """Import keys from an export, a settings file, etcd or Consul.
 
     FILE may be - for standard input. Nothing is written until the whole file has been
     checked. Existing keys are overwritten, except jobs and stream entries.

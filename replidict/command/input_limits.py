@@ -20,6 +20,9 @@ MAX_DIGITS = 100_000
 TOO_MANY_DIGITS = f"a number has more than {MAX_DIGITS:,} digits"
 TOO_DEEP = f"it is nested too deeply: a value may have {MAX_DEPTH} levels"
 
+MAX_TOKENS = 1_000_000
+"""The maximum number of strings, commas, brackets and other symbols in a Python literal."""
+
 MAX_DOCUMENT = 256 * MiB
 """The maximum length, in characters, of a file that must be parsed as a whole. Exports are read line by line, and have
 no limit."""

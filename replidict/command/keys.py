@@ -38,22 +38,22 @@ from replidict.protocol.peer_messages import NUMBER_MAX
 # Commands for keys and values: `get`, `set`, `increment`, `delete`, `keys`.
 
 
-local_option = click.option("--local", is_flag=True, help="Read the node's own copy, which may be out of date.")
+local_option = click.option("--local", is_flag=True, help="Read the node's own copy, which may be stale.")
 
 
 @click.command()
 @click.argument("key", type=utf8)
 @literal_key_option
 @printed_option
-@click.option("--raw", is_flag=True, help="Print text and bytes as they are, without a newline.")
+@click.option("--raw", is_flag=True, help="Print a string or bytes as is, without a newline.")
 @local_option
 @as_json_option
 @asking
 def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, local: bool, as_json: bool) -> None:
     """Print the value of KEY.
 
-    It reflects every completed write, unless --local is given. The exit
-    status is 1 if there is no such key.
+    The value reflects every completed write, unless you pass --local. Exits with status 1 if the key doesn't
+    exist.
     """
     name = encode_key(read(key, literal_key))
     found = client.request(lambda i, t: msg.GetRequest(i, t, name, not local), msg.ValueAnswer)
@@ -78,10 +78,10 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
 @click.argument("key", type=utf8)
 @click.argument("value", type=utf8, required=False)
 @literal_key_option
-@click.option("-l", "--literal", is_flag=True, help="VALUE, or standard input, is JSON or a Python literal.")
-@click.option("--if-absent", is_flag=True, help="Store only if the key is absent.")
+@click.option("-l", "--literal", is_flag=True, help="Parse the value as JSON or a Python literal.")
+@click.option("--if-absent", is_flag=True, help="Store only if the key doesn't exist.")
 @click.option(
-    "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Only if it was last written by revision N."
+    "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Store only if the key is at revision N."
 )
 @click.option("--ttl", type=Seconds(0, min_open=True), metavar="SECONDS", help="Delete the key after this time.")
 @as_json_option
@@ -97,9 +97,9 @@ def set_value(
     ttl: float | None,
     as_json: bool,
 ) -> None:
-    """Store VALUE, or the contents of standard input.
+    """Set KEY to VALUE, or to the contents of standard input.
 
-    Exit status: 1 condition did not hold, 3 nothing stored, 4 outcome unknown.
+    Exit status: 1 condition failed, 3 nothing stored, 4 outcome unknown.
     """
     if if_absent and if_revision is not None:
         raise click.UsageError("--if-absent and --if-revision can't be used together")
@@ -172,11 +172,10 @@ def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
 @as_json_option
 @asking
 def increment(client: Client, key: str, by: str, literal_key: bool, as_json: bool) -> None:
-    """Add BY, a number, to the value of KEY, and print the sum.
+    """Add a number to the value of KEY, and print the result.
 
-    An absent key counts as 0. BY defaults to 1, and may be
-    negative, or a Python literal. The exit status is 1 if the value is not a number, 3
-    if nothing was added because there was no leader, 4 if the outcome is unknown.
+    BY defaults to 1, and may be negative or a float. A missing key counts as 0. Exit status: 1 the value is
+    not a number, 3 nothing added, 4 outcome unknown.
     """
     amount = read(by, True)
     if type(amount) not in (int, float):
@@ -210,14 +209,14 @@ def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ..
 @literal_key_option
 @click.option(
     "--prefix", type=utf8, multiple=True, callback=_once, metavar="P",
-    help="Remove all keys that begin with P, atomically.",
+    help="Atomically delete all keys that begin with P.",
 )  # fmt: skip
 @as_json_option
 @asking
 def delete(client: Client, key: str | None, literal_key: bool, prefix: str | None, as_json: bool) -> None:
-    """Remove KEY, or all keys with a prefix.
+    """Delete KEY, or all keys with a prefix.
 
-    The exit status is 1 if there was no such KEY.
+    Exits with status 1 if KEY doesn't exist.
     """
     if (key is None) is (prefix is None):
         raise click.UsageError("give KEY or --prefix")
@@ -260,7 +259,7 @@ def keys(
 ) -> None:
     """List the keys that begin with PREFIX.
 
-    Sorted by code point. Without PREFIX, keys that are not strings come last.
+    Keys are sorted by code point, and those that aren't strings come last.
     """
     start = None if after is None else encode_key(read(after, literal_key))
     found = _decoded(_pages(connect, values, prefix, start, limit, not local))
@@ -332,7 +331,7 @@ def _pages(
 @click.argument("key", type=utf8, required=False)
 @literal_key_option
 @printed_option
-@click.option("--prefix", type=utf8, metavar="P", help="Keys that begin with P.")
+@click.option("--prefix", type=utf8, metavar="P", help="Watch the keys that begin with P.")
 @click.option(
     "--after", type=click.IntRange(0, NUMBER_MAX), metavar="R", help="Start after revision R.  [default: now]"
 )
@@ -347,10 +346,10 @@ def watch(
     after: int | None,
     as_json: bool,
 ) -> None:
-    """Print changes to KEY, some keys or all, as they happen.
+    """Print changes as they happen.
 
-    It runs until it is interrupted, and switches to another node when this one is lost.
-    With --json, each line has the changes made by one command.
+    Watches KEY, a prefix, or all keys until you press Ctrl-C, and switches to another node if the connection
+    is lost. With --json, each line holds the changes of one revision.
     """
     if key is not None and prefix is not None:
         raise click.UsageError("give KEY or --prefix, not both")

@@ -20,6 +20,7 @@ import datetime as dt
 import json
 import math
 import os
+import re
 import unicodedata
 import warnings
 from collections.abc import Callable
@@ -31,12 +32,19 @@ from zoneinfo import ZoneInfo
 
 import click
 
-from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off, long_ints
+from replidict.command.input_limits import (
+    MAX_TOKENS,
+    TOO_DEEP,
+    TOO_MANY_DIGITS,
+    has_too_many_digits,
+    long_ints,
+)
 from replidict.command.output import Failure, shortened
 from replidict.errors import (
     brief,
 )
 from replidict.machine.codec import Json, literal, to_json
+from replidict.machine.decoding import MAX_DEPTH
 from replidict.options import MiB
 
 
@@ -50,8 +58,8 @@ def utf8(text: str) -> str:
         ) from None
 
 
-literal_key_option = click.option("-k", "--literal-key", is_flag=True, help="KEY is JSON or a Python literal.")
-printed_option = click.option("-l", "--literal", is_flag=True, help="Print text as Python literals, too.")
+literal_key_option = click.option("-k", "--literal-key", is_flag=True, help="Parse KEY as JSON or a Python literal.")
+printed_option = click.option("-l", "--literal", is_flag=True, help="Print strings as Python literals, with quotes.")
 
 
 def read(text: str, literal: bool, where: str = "") -> Any:
@@ -74,13 +82,13 @@ def _literal_of(text: str) -> Any:
     with long_ints(), warnings.catch_warnings(action="ignore"):  # Python warns of unknown escapes in strings
         try:
             return json.loads(text, object_pairs_hook=_unique, parse_float=_finite)
-        except json.JSONDecodeError as error:
-            if is_cut_off(error) and text.strip():  # Python's parser needs far more memory to find that out
-                raise ValueError("it is cut off") from error
+        except json.JSONDecodeError:
+            pass
         except RecursionError:
             raise ValueError(TOO_DEEP) from None
         except ValueError as error:
             raise ValueError(TOO_MANY_DIGITS) from error
+        _check_tokens(text)
         try:
             return _evaluated(ast.parse(text.strip(), mode="eval").body)
         except click.UsageError:
@@ -88,17 +96,36 @@ def _literal_of(text: str) -> Any:
         except (MemoryError, RecursionError):  # Python's parser raises either if its stack overflows
             raise ValueError("it is too large, or nested too deeply") from None
         except Exception as error:  # the constructors raise errors of many types, such as AttributeError for UUID(5)
-            raise ValueError(_why_invalid(error)) from error
+            raise ValueError(TOO_MANY_DIGITS if has_too_many_digits(error) else "a str needs its own quotes") from error
 
 
-def _why_invalid(error: Exception) -> str:
-    if has_too_many_digits(error):
-        return TOO_MANY_DIGITS
-    if isinstance(error, SyntaxError) and "too many nested" in error.msg:
-        return TOO_DEEP
-    if isinstance(error, SyntaxError) and ("was never closed" in error.msg or "unterminated" in error.msg):
-        return "it is cut off, or a quote or bracket is not closed"
-    return "a str needs its own quotes"
+_TOKEN = re.compile(
+    r"""\#[^\n]*+
+      | (?P<f>\b(?:f|fr|rf))?
+        (?: "{3}(?:[^"\\]++|\\.|"(?!"{2}))*+"{3} | "(?!"{2})(?:[^"\\\n]++|\\.)*+"
+          | '{3}(?:[^'\\]++|\\.|'(?!'{2}))*+'{3} | '(?!'{2})(?:[^'\\\n]++|\\.)*+' )
+      | (?P<symbol>[^\w\s])""",
+    re.VERBOSE | re.DOTALL | re.IGNORECASE,
+)
+_NESTING = dict.fromkeys("([{", 1) | dict.fromkeys(")]}", -1)
+
+
+def _check_tokens(text: str) -> None:
+    """Raise `ValueError` for text that Python's parser should not see. It needs about a kilobyte for each token, even
+    if the text is cut off, and quadratic time for an f-string."""
+    depth = 0
+    for count, token in enumerate(_TOKEN.finditer(text), 1):
+        depth += _NESTING.get(token["symbol"], 0)
+        if count > MAX_TOKENS:
+            raise ValueError(f"it has more than {MAX_TOKENS:,} strings and symbols, which only valid JSON may have")
+        if depth > 2 * MAX_DEPTH + 2:  # `frozenset({...})` has two brackets for one level
+            raise ValueError(TOO_DEEP)
+        if token["f"]:
+            raise ValueError("an f-string is not a literal")
+        if token["symbol"] in ("'", '"'):
+            raise ValueError("it is cut off, or a quote is not closed")
+    if depth > 0:
+        raise ValueError("it is cut off, or a bracket is not closed")
 
 
 def _unique(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:

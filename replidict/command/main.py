@@ -41,24 +41,24 @@ logger = logging.getLogger(__name__)
 
 @click.command()
 @click.option("--id", "name", help="Name in log messages.  [default: host name]")
-@click.option("--addr", required=True, metavar="HOST:PORT", help="Address for the other nodes.")
+@click.option("--addr", required=True, metavar="HOST:PORT", help="Address that other nodes connect to.")
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.  [default: --addr]")
 @click.option("--http", required=True, metavar="[HOST]:PORT", help="Address for HTTP.")
 @click.option("--data", type=PATH, help="Directory.  [default: ./(ID or node).replidict]")
-@click.option("--bootstrap", is_flag=True, help="Found a new cluster on the first start.")
-@click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founder, even this node; repeatable.")
+@click.option("--bootstrap", is_flag=True, help="Create a new cluster on the first start.")
+@click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
 @click.option("--join", metavar="HOST:PORT", help="Join this member's cluster on the first start.")
 @click.option("--no-vote", is_flag=True, help="With --join: never count towards a majority.")
 @click.option(
-    "--leader-priority", type=click.IntRange(0), default=1, show_default=True, metavar="N",
-    help="The highest priority leads; 0 only votes.",
+    "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
+    help="The highest leads; 0 never. Default: 1.",
 )  # fmt: skip
 @click.option(
     "--heartbeat", default=Options.heartbeat, show_default=True, metavar="SECONDS", help="Time between heartbeats."
 )
 @click.option(
     "--election-timeout", default=Options.election_timeout, show_default=True, metavar="SECONDS",
-    help="Silence before an election.",
+    help="Wait before an election.",
 )  # fmt: skip
 @protected
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
@@ -78,7 +78,7 @@ def serve(
     protection: Protection,
     http_token_file: Path | None,
 ) -> None:
-    """Run one node, and serve its dict over HTTP."""
+    """Run a node, and serve its dict over HTTP."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     # The default directory is not named after the host, because the host name may change.
     directory = data if data is not None else Path(f"{name or 'node'}.replidict")

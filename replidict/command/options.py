@@ -66,13 +66,13 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
 
     @click.option("--secret-file", type=PATH, envvar="REPLIDICT_SECRET_FILE", help="File with the cluster's secret.")
     @click.option("--cert", type=PATH, envvar="REPLIDICT_CERT", help="TLS certificate to present.")
-    @click.option("--cert-key", type=PATH, envvar="REPLIDICT_CERT_KEY", help="Its private key.")
+    @click.option("--cert-key", type=PATH, envvar="REPLIDICT_CERT_KEY", help="Private key of that certificate.")
     @click.option("--ca", type=PATH, envvar="REPLIDICT_CA", help="CA certificate that all nodes trust.")
     @click.option(
         "--cert-name", "names", multiple=True, envvar="REPLIDICT_CERT_NAME", metavar="NAME",
         help="Accept this name instead of a host; repeatable.",
     )  # fmt: skip
-    @click.option("--insecure", is_flag=True, help="Use no credentials, even beyond loopback.")
+    @click.option("--insecure", is_flag=True, help="Allow network traffic without credentials.")
     @functools.wraps(command)
     def wrapped(
         secret_file: Path | None,
@@ -143,7 +143,7 @@ def _print_json(_ctx: click.Context, _parameter: click.Parameter, asked: bool) -
 
 
 as_json_option = click.option(
-    "--json", "as_json", is_flag=True, callback=_print_json, help="One line of JSON, for scripts."
+    "--json", "as_json", is_flag=True, callback=_print_json, help="Print the result as one line of JSON."
 )
 
 
@@ -153,11 +153,11 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
 
     @click.option(
         "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
-        help="Any node, or a comma-separated list: the first that answers is used.",
+        help="Node to use, or a comma-separated list of nodes to try.",
     )  # fmt: skip
     @click.option(
         "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
-        help="Limit for each answer.",
+        help="Time limit for each reply.",
     )  # fmt: skip
     @protected
     @functools.wraps(command)

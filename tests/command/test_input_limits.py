@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from replidict.command.formats.detection import read_entries
 from replidict.command.formats.source import InvalidFile
-from replidict.command.input_limits import MAX_DIGITS, encode_within, long_ints
+from replidict.command.input_limits import MAX_DIGITS, MAX_TOKENS, encode_within, long_ints
 from replidict.command.literals import read
 from replidict.errors import EncodingError
 from replidict.options import MiB
@@ -49,7 +49,7 @@ class Endless(io.RawIOBase):
 
 FILES = {
     "deep list": ("[\n" + "[" * 100_000 + "]" * 100_001, "nested too deeply"),
-    "deep array": ("a = " + "[" * 100_000, "nested too deeply"),
+    "deep array": ("a = " + "[" * 10_000, "nested too deeply"),
     "deep export": (BEGIN + "[" * 100_000, "line 2: it is nested too deeply"),
     "dotted key": ("a." * 20_000 + "a = 1", "line 1: it is nested too deeply"),
     "dotted header": ("b = 1\n[" + '"a" . ' * 20_000 + "a]", "line 2: it is nested too deeply"),
@@ -60,6 +60,7 @@ FILES = {
     "open string in JSON": ('{"a": [1,], "b": "' + '\\"' * 500_000, "cut off"),
     "long string in TOML": ('a = "' + "x" * 2 * MiB + '"', "too much for one entry"),
     "open string in .env": ("export A=" + " " * 500_000 + '"' + '\\"' * 200_000, "no closing quote"),
+    "long array in TOML": ("a = [" + "1," * 200_000 + "]", "more items than a value can hold"),
     "binary": ("a = 1\n\0", "line 2: it has a null byte"),
 }
 
@@ -130,6 +131,9 @@ LITERALS = {
     "huge float": (DIGITS + ".0", "too large for a float"),
     "open JSON": ("[1, " * 50, "cut off"),
     "open tuple": ("(1, 'a'", "cut off"),
+    "long tuple": ("(" + "1," * MAX_TOKENS + ")", "more than 1,000,000 strings and symbols"),
+    "f-string": ("f'" + "{1}" * 300_000 + "'", "an f-string is not a literal"),
+    "open string": ("'" + "\\'" * 300_000, "cut off"),
     "bytearray": ("bytearray(100_000_000_000)", "too large"),
     "escapes": ("\x1b]0;title\x07", "a str needs its own quotes"),
 }
@@ -140,6 +144,14 @@ def test_a_literal_past_the_limits(text, why):
     with pytest.raises(click.UsageError, match=why) as caught:
         read(text, True)
     assert caught.value.message.isprintable() and len(caught.value.message) < 200
+
+
+def test_a_literal_at_the_limits():
+    """The deepest value is read, and brackets and quotes count only outside of strings and comments."""
+    deepest = "f'(["
+    for _ in range(64):
+        deepest = frozenset({deepest})
+    assert read(f"{deepest!r}  # it's (deep", True) == deepest
 
 
 TOKENS = [

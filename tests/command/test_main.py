@@ -29,12 +29,15 @@ from tests.support.serving import COMMAND, environment
 
 
 def test_help_fits_a_screen() -> None:
-    """The help of each command fits on a screen of 24 lines, and the overview has a line for each command."""
+    """The help of each command fits on a screen of 24 lines. The overview has one line for each command, which is not
+    cut short, and `serve` has one for each of its many options."""
+    longest = {None: 9 + len(main.commands), "serve": 6 + len(main.commands["serve"].params)}
     for name, option in product([None, *main.commands], ["-h", "--help"]):
         done = CliRunner().invoke(main, [*([name] if name else []), option], terminal_width=80)
         assert done.exit_code == 0
         lines = done.output.splitlines()
-        assert len(lines) <= (24 if name else 9 + len(main.commands)) and max(map(len, lines)) <= 80, done.output
+        assert len(lines) <= longest.get(name, 24) and max(map(len, lines)) <= 80, done.output
+        assert name or not any(line.endswith("...") for line in lines[1:]), done.output
 
 
 @pytest.mark.parametrize("command", [[COMMAND], [sys.executable, "-m", "replidict"]], ids=["installed", "module"])

@@ -8,20 +8,20 @@ from collections.abc import Iterator
 
 from replidict.command.formats.source import FileEntry, InvalidFile, line_at, too_long
 from replidict.command.formats.strict import InexactNumber, exact_float
-from replidict.command.input_limits import MAX_DIGITS, TOO_DEEP, TOO_MANY_DIGITS
+from replidict.command.input_limits import MAX_DIGITS, TEXT_PER_BYTE, TOO_DEEP, TOO_MANY_DIGITS
 from replidict.command.output import shortened
 from replidict.machine.decoding import MAX_DEPTH
 
 # Closing quotes are optional, so that a string that is cut off is scanned only once.
 _PART = r"""(?:[\w+-]++|"(?:[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?)"""
 _TOKEN = re.compile(
-    rf"""\#[^\n]*+
+    rf"""(?P<comment>\#[^\n]*+) | (?P<open>[\[{{]) | (?P<close>[\]}}])
       | "{{3}}(?:[^"\\]++|\\.|"(?!"{{2}}))*+"{{0,5}}
       | '{{3}}(?:[^']++|'(?!'{{2}}))*+'{{0,5}}
       | {_PART}(?:[ \t]*+\.[ \t]*+{_PART}){{0,{MAX_DEPTH}}}+(?P<too_deep>[ \t]*+\.[ \t]*+{_PART})?""",
     re.VERBOSE | re.DOTALL,
 )
-"""Matches a comment, a multi-line string, or a dotted name. Numbers and other strings count as dotted names."""
+"""Matches a comment, a bracket, a multi-line string, or a dotted name. Numbers and other strings count as names."""
 
 
 class NotToml(InvalidFile):
@@ -44,10 +44,15 @@ def read_toml(text: str, longest_entry: int) -> Iterator[FileEntry]:
 
 
 def _check_tokens(text: str, longest_entry: int) -> None:
-    """Refuse what `tomllib` can't handle. Its time and memory are quadratic in the parts of a dotted key, and it needs
-    over a hundred bytes for each digit of a number."""
+    """Refuse what `tomllib` can't handle. Its time and memory are quadratic in the parts of a dotted key. It needs
+    over a hundred bytes for each digit of a number, and minutes for an array that is far too large for a node."""
+    depth = items = 0
     for token in _TOKEN.finditer(text):
         start, end = token.span()
+        depth += (token.lastgroup == "open") - (token.lastgroup == "close")
+        items = items + (token.lastgroup not in ("comment", "close")) if depth else 0
+        if items > longest_entry // TEXT_PER_BYTE:
+            raise InvalidFile("this array or table has more items than a value can hold", line_at(text, start))
         if token["too_deep"]:
             raise InvalidFile(TOO_DEEP, line_at(text, start))
         if end - start > MAX_DIGITS and text[start] in "+-0123456789":
