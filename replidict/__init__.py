@@ -1,11 +1,13 @@
 """A dict that survives the loss of the machine it runs on."""
 
-from replidict import aio as aio
+import typing as _typing
+
+from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its effect
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
 from replidict.api.locks import Held, Lock, Semaphore
 from replidict.api.queues import Job, Queue
-from replidict.api.replicated_dict import ReplicatedDict
+from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.streams import Entry, Following, Stream
 from replidict.api.transaction import Transaction
 from replidict.api.views import Versioned
@@ -70,6 +72,7 @@ __all__ = [
     "Status",
     "StorageError",
     "Stream",
+    "SubDict",
     "TLS",
     "Transaction",
     "TransactionConflict",
@@ -77,3 +80,15 @@ __all__ = [
     "Watch",
     "__version__",
 ]
+
+if _typing.TYPE_CHECKING:
+    from replidict import aio as aio
+else:
+
+    def __getattr__(name: str) -> object:
+        # `replidict.aio` is loaded on first use, because it imports asyncio.
+        if name != "aio":
+            raise AttributeError(f"module 'replidict' has no attribute {name!r}")
+        import replidict.aio
+
+        return replidict.aio

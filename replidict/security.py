@@ -30,18 +30,20 @@ import ipaddress
 import os
 import re
 import socket
-import ssl
 import time
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from replidict.errors import ReplidictError, SecurityError, brief
 from replidict.logging_thread import Logger
 from replidict.paths import expand_home
+
+if TYPE_CHECKING:
+    import ssl
 
 logger = Logger(__name__)
 
@@ -395,6 +397,8 @@ def _ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
 def _context(tls: TLS, server: bool) -> ssl.SSLContext:
     """Create a context for TLS 1.3 that requires a certificate from the peer. It does not check the names in the
     certificate; `certificate_is_for` does."""
+    import ssl  # only nodes with TLS pay for loading it
+
     for name in ("cert", "key", "ca"):
         path = getattr(tls, name)
         try:
@@ -428,6 +432,8 @@ def _context(tls: TLS, server: bool) -> ssl.SSLContext:
 def _check_as_peer(tls: TLS, host: str, server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     """Run an in-memory handshake between these two contexts. Raises `SecurityError` if peers would reject the node's
     certificate."""
+    import ssl
+
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     caller = client.wrap_bio(to_client, to_server)
     called = server.wrap_bio(to_server, to_client, server_side=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import (
     Callable,
     Hashable,
@@ -1753,7 +1752,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
 
 class SubDict(ReplicatedDict[str, V]):
-    """A view of another dict that contains only the keys with a given prefix. `ReplicatedDict.sub` returns it."""
+    """A view of another dict that contains only the keys with a given prefix. `ReplicatedDict.sub` returns it.
+
+    It has the methods of `ReplicatedDict`, but can't be closed or backed up by itself.
+
+    Example:
+        >>> users = d.sub("users/")
+        >>> users["alice"] = "admin"
+        >>> users.snapshot(), d.snapshot()
+        ({'alice': 'admin'}, {'users/alice': 'admin'})
+    """
 
     def __init__(self, core: DictCore[str, V]) -> None:
         """Use `ReplicatedDict.sub` instead."""
@@ -1761,7 +1769,11 @@ class SubDict(ReplicatedDict[str, V]):
 
     @override
     def close(self) -> NoReturn:
-        """Always raises `ReplidictError`, because only the whole dict can be closed."""
+        """Raise an error and never return, because only the whole dict can be closed.
+
+        Raises:
+            ReplidictError: Always.
+        """
         raise ReplidictError(
             f"the sub-dict {brief(self._core.keyspace.prefix)} can't be closed: close the dict that it belongs to"
         )
@@ -1772,7 +1784,14 @@ class SubDict(ReplicatedDict[str, V]):
 
     @override
     def backup(self, path: object) -> NoReturn:
-        """Always raises `ReplidictError`, because only the whole dict can be backed up."""
+        """Raise an error and never return, because only the whole dict can be backed up.
+
+        Args:
+            path: Ignored.
+
+        Raises:
+            ReplidictError: Always.
+        """
         raise ReplidictError(
             "a backup contains the whole dict: call backup() on the dict that this sub-dict belongs to"
         )
@@ -1783,9 +1802,3 @@ class ServedDict(ReplicatedDict[K, V]):
     `serve` takes the node over."""
 
     _locked = staticmethod(taken_over)
-
-
-# Keep old pickles loadable. They may refer to classes in modules that no longer exist: `views` and `backup` in release
-# 0.1.0, the other three in 0.2.0. `replidict` exports all those classes, so make the old module names aliases for it.
-for _name in ("views", "backup", "api.views", "api.watched_changes", "node.online_backup"):
-    sys.modules.setdefault(f"replidict.{_name}", sys.modules["replidict"])

@@ -12,10 +12,13 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import ssl
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from replidict.security import certificate_is_for
+
+if TYPE_CHECKING:
+    import ssl
 
 TAG_BYTES = 16
 
@@ -109,12 +112,16 @@ class TlsPipe:
     """One end of a TLS 1.3 connection. It works in memory, without a socket."""
 
     def __init__(self, context: ssl.SSLContext, server: bool) -> None:
+        import ssl  # already loaded, because there is a context
+
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._in, self._out, server_side=server)
         self.up = False
 
     def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes. Returns no bytes during the TLS handshake."""
+        import ssl
+
         self._in.write(data)
         parts = []
         try:

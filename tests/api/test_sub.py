@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from replidict import ReplicatedDict, ReplidictError, TransactionConflict
+from replidict import EncodingError, ReplicatedDict, ReplidictError, SubDict, TransactionConflict
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import Dict
 
@@ -118,3 +119,44 @@ def test_a_backup_is_of_the_whole_dict(d: Dict, tmp_path: Path) -> None:
     with pytest.raises(ReplidictError, match="a backup contains the whole dict: call backup"):
         d.sub("u/").backup(tmp_path / "b")
     assert not (tmp_path / "b").exists()
+
+
+def test_a_key_that_can_not_be_there_is_absent(d):
+    """Calls that add no key treat a key that is not a str as absent, as the whole dict treats a key it can't store."""
+    users = d.sub("u/")
+    assert type(users) is SubDict
+    assert users.pop(5, "default") == "default"
+    with pytest.raises(KeyError):
+        del users[5]
+    assert not users.delete(5) and not users.delete_many([5]) and not users.expire(5, 60)
+    assert not users.compare_and_set(5, 0, 1) and not users.replace(5, 1, revision=d.revision)
+    assert users.transact(lambda t: (5 in t, t.pop(5, None))) == (False, None)
+    with pytest.raises(EncodingError):
+        users.delete([])
+    assert d[5] == 0
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda d: d.scan("a*"),
+        lambda d: d.watch("a*").close(),
+        lambda d: d.watch(prefix="a*").close(),
+        lambda d: asyncio.run(open_and_close_watch(d.aio, "a*")),
+    ],
+    ids=["scan", "watch", "watch a prefix", "aio"],
+)
+def test_warnings_about_patterns_look_at_the_own_keys(d, call):
+    """What looks like a pattern causes a warning only if the sub-dict has no such key, whatever the whole dict has."""
+    users = d.sub("u/")
+    d["a*"] = 1
+    with pytest.warns(UserWarning, match="pattern|only that key"):
+        call(users)
+    del d["a*"]
+    users["a*"] = 1
+    with warnings.catch_warnings(action="error"):
+        call(users)
+
+
+async def open_and_close_watch(a, key):
+    a.watch(key).close()

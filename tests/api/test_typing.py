@@ -17,7 +17,7 @@ PROGRAM = """\
 from collections.abc import Iterator
 from typing import Any, assert_type
 
-from replidict import TLS, ReplicatedDict, ReplidictError
+from replidict import TLS, ReplicatedDict, ReplidictError, SubDict, Transaction
 
 d = ReplicatedDict[str, int]("d", peers=["b:1"])
 ReplicatedDict[str, int]("d", peers=("b:1",))
@@ -69,6 +69,32 @@ assert_type(d.copy(), dict[str, int])
 assert_type(list(reversed(d.items())), list[tuple[str, int]])
 assert_type(list(reversed(d.keys())), list[str])
 assert_type(list(reversed(d.values())), list[int])
+
+
+assert_type(d.sub("u/"), SubDict[int])
+d.set("a", 1, expire=5)  # wrong
+
+
+def move(t: Transaction[str, int], key: str, amount: int) -> bool:
+    return True
+
+
+async def move_later(t: Transaction[str, int], key: str) -> bytes:
+    return b""
+
+
+assert_type(d.transact(move, "a", 1, attempts=3), bool)
+d.transact(move, "a", "1")  # wrong
+d.transact(move, "a")  # wrong
+d.transact(move, "a", 1, 2)  # wrong
+numbers.transact(move, "a", 1)  # wrong
+
+
+async def in_a_coroutine() -> None:
+    assert_type(await d.aio.transact(move, "a", 1), bool)
+    assert_type(await d.aio.transact(move_later, "a", timeout=1), bytes)
+    await d.aio.transact(move, 1, 1)  # wrong
+    await d.aio.transact(move_later)  # wrong
 
 
 def stopped(error: ReplidictError) -> None:

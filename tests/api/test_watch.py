@@ -301,6 +301,17 @@ def test_a_revision_of_another_cluster(d: Dict) -> None:
         assert next(watch).events[0].value == 2
 
 
+def test_a_future_revision_is_refused_with_a_true_reason(d):
+    """The error names the revision that the cluster had when the watch began, even if it has caught up since."""
+    reached = d.set("a", 0)
+    with d.watch(after=reached + 2) as watch:
+        wait_until(lambda: watch._reader._reached is not None, "the node has confirmed its revision")
+        for number in range(4):
+            d["a"] = number
+        with pytest.raises(HistoryLost, match=f"was only at {reached} when the watch began"):
+            watch.next(60)
+
+
 def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
     """After a clean restart, a watch can continue after the last revision, and still gets the previous value."""
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:

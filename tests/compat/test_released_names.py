@@ -7,9 +7,12 @@ when the release was published, and they never change.
 from __future__ import annotations
 
 import pickle
+import pickletools
+import typing
 from functools import lru_cache
 from pathlib import Path
 
+import pydantic
 import pytest
 
 import replidict
@@ -82,3 +85,15 @@ def test_a_changed_argument_is_noticed() -> None:
         ["self", "key", "value", "*timeout="], ["self", "key", "value=", "*timeout=", "*ttl"],
     ):  # fmt: skip
         assert refused(before, now) != []
+
+
+@pytest.mark.parametrize(
+    "name", ["Backup", "Change", "Entry", "Event", "LockInfo", "Member", "Options", "Status", "TLS", "Versioned"]
+)
+def test_a_pickle_names_the_package(name):
+    """A new pickle does not depend on the module that defines its class. The annotations can still be resolved."""
+    kind = getattr(replidict, name)
+    assert next(argument for _, argument, _ in pickletools.genops(pickle.dumps(kind, 0))) == f"replidict {name}"
+    assert typing.get_type_hints(kind)
+    if kind is not replidict.TLS:  # pydantic has no schema for the type of `names`
+        assert pydantic.TypeAdapter(kind).json_schema()

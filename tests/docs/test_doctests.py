@@ -14,7 +14,6 @@ import io
 import pkgutil
 import re
 import sys
-import textwrap
 from collections.abc import Iterable, Iterator
 from contextlib import redirect_stdout
 from dataclasses import fields, is_dataclass
@@ -52,7 +51,7 @@ NEVER_RAISES = {
 
 
 def own_classes(kind: type) -> list[type]:
-    return [each for each in kind.__mro__ if each.__module__.startswith("replidict.")]
+    return [each for each in kind.__mro__ if each.__module__.partition(".")[0] == "replidict"]
 
 
 MODULES = sorted({each.__module__ for kind in CLASSES.values() for each in own_classes(kind)})
@@ -63,7 +62,8 @@ def methods() -> Iterator[tuple[str, Any]]:
     for name, kind in CLASSES.items():
         found: dict[str, Any] = {}
         for each in reversed(own_classes(kind)):
-            found |= {key: value for key, value in vars(each).items() if not key.startswith("_")}
+            if each is kind or each not in CLASSES.values():  # a public base class is checked under its own name
+                found |= {key: value for key, value in vars(each).items() if not key.startswith("_")}
         for key, value in found.items():
             if isinstance(value, staticmethod | classmethod):
                 value = value.__func__
@@ -120,6 +120,7 @@ def test_every_method_is_shown() -> None:
         sources[kind] = sources.get(kind, "") + sections_of(documented).get("Example", "")
     methods = [name.split(".") for name, each in METHODS.items() if inspect.isfunction(each)]
     assert len(methods) > 60
+    sources["SubDict"] += sources["ReplicatedDict"]
     assert [f"{kind}.{name}" for kind, name in methods if not re.search(rf"\b{name}\(", sources[kind])] == []
 
 
@@ -159,6 +160,14 @@ def test_the_constructors_are_explained() -> None:
         assert {"Raises", "Example"} <= set(said)
 
 
+def definition_of(name: str) -> ast.ClassDef:
+    """The definition of a public class. `inspect` can't find it if its `__module__` is the package."""
+    imports = [node for node in ast.parse(inspect.getsource(replidict)).body if isinstance(node, ast.ImportFrom)]
+    [module] = [str(node.module) for node in imports if name in [alias.name for alias in node.names]]
+    body = ast.parse(inspect.getsource(sys.modules[module])).body
+    return next(node for node in body if isinstance(node, ast.ClassDef) and node.name == name)
+
+
 @pytest.mark.parametrize(
     "name", [name for name, kind in CLASSES.items() if is_dataclass(kind) or hasattr(kind, "_fields")]
 )
@@ -168,7 +177,7 @@ def test_each_field_is_explained(name: str) -> None:
     wanted = [each.name for each in fields(kind)] if is_dataclass(kind) else list(kind._fields)
     said = sections_of(kind)
     told = set(named_in(said.get("Attributes", said.get("Args", ""))))
-    body = ast.parse(textwrap.dedent(inspect.getsource(kind))).body[0].body  # type: ignore[attr-defined]
+    body = definition_of(name).body
     for field, text in pairwise(body):
         if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr) and isinstance(text.value, ast.Constant):
             told.add(field.target.id)  # type: ignore[union-attr]

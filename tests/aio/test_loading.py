@@ -1,0 +1,67 @@
+"""While an attached process is loading its copy, coroutines wait for it without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+
+import pytest
+
+from replidict import ReplicatedDict
+from tests.support.aio import in_a_loop
+from tests.support.clusters import alone
+
+
+async def enter(manager):
+    async with manager:
+        pass
+
+
+async def first_change(a):
+    async with a.watch(prefix="k*", snapshot=True) as watch:
+        await watch.next()
+
+
+CALLS = {
+    "transaction": lambda a: enter(a.transaction()),
+    "transact": lambda a: a.transact(lambda t: t.get("k")),
+    "get": lambda a: a.get("k"),
+    "linearizable get": lambda a: a.get("k", linearizable=True),
+    "versioned": lambda a: a.versioned("k"),
+    "barrier": lambda a: a.barrier(),
+    "pop": lambda a: a.sub("s/").pop("k", None),
+    "lock": lambda a: enter(a.lock("l")),
+    "lease": lambda a: enter(a.lease()),
+    "put": lambda a: a.queue("q/").put(1),
+    "append": lambda a: a.stream("s/").append(1),
+    "watch": first_change,
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+@in_a_loop
+async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call):
+    """A coroutine may be the first use of a shared dict. It never waits for the copy by blocking its thread."""
+
+    def blocked(*arguments):
+        raise AssertionError("the event loop is blocked")
+
+    with alone(tmp_path / "d", "attached", timeout=60), ReplicatedDict.attach(tmp_path / "d", timeout=60) as d:
+        assert not d._core.node.copied
+        monkeypatch.setattr(d._core.node, "wait", blocked)
+        await CALLS[call](d.aio)
+
+
+def test_wait_ready_without_time_returns_false(tmp_path):
+    """`wait_ready(0)` does not raise an error just because the copy is not loaded yet."""
+    with alone(tmp_path / "d", "attached", timeout=60):
+        for wait_ready in (lambda d: d.wait_ready(0), lambda d: asyncio.run(d.aio.wait_ready(0))):
+            with ReplicatedDict.attach(tmp_path / "d", timeout=60) as d:
+                assert wait_ready(d) in (False, True)  # True if the node answered before this thread looked
+                assert d.wait_ready()
+
+
+def test_pickling_says_how_to_share_a_dict(d):
+    """The error for sending `d.aio` to another process names `share=True`."""
+    with pytest.raises(TypeError, match="share=True"):
+        pickle.dumps(d.aio)

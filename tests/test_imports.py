@@ -1,0 +1,47 @@
+"""`import replidict` leaves out modules that most programs don't need. They are loaded on first use."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+
+def output_of(program, *arguments):
+    done = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+def test_a_program_without_coroutines_or_tls_loads_neither(tmp_path):
+    """Importing the package and using a dict load neither asyncio nor ssl. `replidict.aio` is there when it is used."""
+    program = """
+import sys, replidict
+with replidict.ReplicatedDict(sys.argv[1]) as d, d.lock("l"):
+    d["k"] = 1
+print([name for name in ("asyncio", "replidict.aio", "ssl") if name in sys.modules])
+print(replidict.aio.open.__name__, hasattr(replidict, "other"))
+"""
+    assert output_of(program, tmp_path / "d") == "[]\nopen False\n"
+
+
+FIRST_USES = {
+    "exit": "atexit.register(use)",
+    "signal handler": "signal.signal(signal.SIGINT, use); signal.raise_signal(signal.SIGINT)",
+    "forked child": "os.wait() if os.fork() else (use(), d.close(), os._exit(0))",
+}
+
+
+@pytest.mark.parametrize("where", FIRST_USES)
+def test_coroutines_can_be_first_used_anywhere(tmp_path, where):
+    """`d.aio` can load asyncio in a function that runs at exit, in a signal handler, and in a forked child."""
+    program = f"""
+import atexit, os, signal, sys, replidict
+d = replidict.ReplicatedDict(sys.argv[1], share={where == "forked child"}, timeout=60)
+def use(*_):
+    a = d.aio
+    print(sys.modules["asyncio"].run(a.set("k", 1)), flush=True)
+{FIRST_USES[where]}
+"""
+    assert output_of(program, tmp_path / "d") == "1\n"
