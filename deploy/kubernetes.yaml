@@ -28,7 +28,7 @@ metadata:
   name: replidict
   labels: {app: replidict}
 spec:
-  maxUnavailable: 1 # so that a majority stays when machines are drained
+  maxUnavailable: 1 # so that a majority stays when machines are drained, and during deploy/roll.sh
   selector:
     matchLabels: {app: replidict}
 ---
@@ -40,7 +40,11 @@ metadata:
 spec:
   serviceName: replidict
   replicas: 3
-  podManagementPolicy: Parallel # none is ready before there are two
+  # No pod is ready before there are two, so they must start together, the first time and after an outage.
+  podManagementPolicy: Parallel
+  # With Parallel, a rolling update may stop a pod while another one is down. So a change of this file restarts no
+  # pod: run deploy/roll.sh afterwards, which keeps to the disruption budget.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: replidict}
   template:

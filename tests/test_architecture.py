@@ -47,6 +47,7 @@ LAYERS = [
         "nonblocking",
         "operating_system",
         "options",
+        "paths",
         "security",
         "status",
         "threads",
@@ -196,7 +197,7 @@ def test_some_imports_are_forbidden() -> None:
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use only the public names of the package. They share helpers, but don't import each other."""
-    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened"}
+    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "paths"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     assert not [f"{module} imports {other}" for module in adapters for other in inner_imports(module) - allowed]

@@ -2,7 +2,8 @@
 
 The sdist is built into `dist/`, and the wheel is built from it. The wheel contains exactly the package's files of this
 tree, so the results of the whole test suite apply to it, too. It is installed for each supported version of Python,
-with the newest allowed dependencies, and once with the oldest. Then a short suite tests the installed package.
+with the newest allowed dependencies, and once with the oldest, including those of all extras. Then a short suite tests
+the installed package. The wheel is also built from the files that the container image's build gets.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from email.parser import BytesParser
 from pathlib import Path
 
 from tests.support.serving import ROOT, environment
+from tools.container_context import in_context
 
 BIN = Path(sys.executable).parent
 DIST = ROOT / "dist"
@@ -36,6 +38,14 @@ SUITE = [
 ]
 """Single nodes, clusters, coroutines, HTTP served by the command, and messages that a node must refuse."""
 
+ADAPTERS = [
+    "tests/contrib/test_promises.py",
+    "tests/contrib/test_opened.py::test_the_example_of_a_docstring",
+    "tests/contrib/test_tooz.py::test_names_are_any_bytes",
+    "tests/contrib/test_tooz.py::test_locks_take_every_name_and_timeout",
+]
+"""Tests that use every adapter. They run with the oldest allowed versions: the whole suite covers the newest."""
+
 
 def main() -> int:
     shutil.rmtree(DIST, ignore_errors=True)
@@ -44,6 +54,7 @@ def main() -> int:
     run(BIN / "twine", "check", "--strict", wheel, sdist)
     check_wheel(wheel)
     check_sdist(sdist)
+    check_container_build()
     print(f"{wheel.name}, {sdist.name}: contents and metadata are right")
     return max([attempt(version, resolution, wheel) for version, resolution in SETS])
 
@@ -104,6 +115,18 @@ def check_sdist(sdist: Path) -> None:
     assert wanted <= held, sorted(wanted - held)
 
 
+def check_container_build() -> None:
+    """Build the wheel as deploy/Containerfile does, from the files that .dockerignore lets through, and check it."""
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
+    with tempfile.TemporaryDirectory(prefix="replidict-image-") as folder:
+        source = Path(folder, "source")
+        for name in in_context(filter(None, listed.stdout.split("\0"))):
+            (source / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, source / name)
+        run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", folder, source)
+        check_wheel(next(Path(folder).glob("*.whl")))
+
+
 def attempt(version: str, resolution: str, wheel: Path) -> int:
     """Install the wheel and its dependencies for a version of Python, and run the short suite. Returns the exit
     status."""
@@ -115,7 +138,8 @@ def attempt(version: str, resolution: str, wheel: Path) -> int:
         there = Path(folder, "venv")
         pip: list[str | Path] = ["pip", "install", "--quiet", "--python", there]
         uv("venv", "--quiet", "--no-python-downloads", "--python", python, there)
-        uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", "--extra", "serve")
+        extras, tests = (["--extra=serve"], SUITE) if resolution == "highest" else (["--all-extras"], SUITE + ADAPTERS)
+        uv(*pip, "--resolution", resolution, "--requirement", ROOT / "pyproject.toml", *extras)
         uv(*pip, "--no-deps", wheel)
         uv(*pip, "--group", f"{ROOT / 'pyproject.toml'}:smoke")
         tree = Path(folder, "tree")
@@ -127,7 +151,7 @@ def attempt(version: str, resolution: str, wheel: Path) -> int:
         settings = environment({}) | {"PYTHONPATH": str(tree)}
         where = "import replidict, sysconfig; assert replidict.__file__.startswith(sysconfig.get_path('purelib'))"
         subprocess.run([there / "bin" / "python", "-c", where], cwd=tree, env=settings, check=True)
-        suite: list[str | Path] = [there / "bin" / "python", "-m", "pytest", "-p", "no:cacheprovider", *SUITE]
+        suite: list[str | Path] = [there / "bin" / "python", "-m", "pytest", "-p", "no:cacheprovider", *tests]
         done = subprocess.run(suite, cwd=tree, env=settings, capture_output=True, text=True, check=False)
         print(f"Python {version}, {resolution} versions:\n{done.stdout}{done.stderr}", flush=True)
         return done.returncode

@@ -16,6 +16,7 @@ from inspect import signature
 from typing import Any
 
 from replidict import DecodingError, EncodingError, ReplicatedDict
+from replidict.paths import expand_home
 
 _SIGNATURE = signature(ReplicatedDict)
 
@@ -29,7 +30,7 @@ def completed(path: str | os.PathLike[str], arguments: Mapping[str, Any]) -> dic
 
     Raises `TypeError` if `arguments` contains a name that `ReplicatedDict` does not accept.
     """
-    bound = _SIGNATURE.bind(os.path.realpath(path), **{"share": True, **arguments})
+    bound = _SIGNATURE.bind(os.path.realpath(expand_home(path)), **{"share": True, **arguments})
     bound.apply_defaults()
     return bound.arguments
 

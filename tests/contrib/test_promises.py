@@ -7,6 +7,7 @@ import math
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from decimal import Decimal
+from functools import partial
 from types import SimpleNamespace
 
 import limits.aio.strategies
@@ -84,7 +85,7 @@ def write_everywhere(d):
 def reads_of(d, **arguments):
     """All reads that can be made local. Each returns whether it sees the effects of `write_everywhere`."""
     django, cachelib = django_cache(d, **arguments), ReplidictCache(d, **arguments)
-    store = ReplidictStore(d, **arguments)
+    store = partial(ReplidictStore, d, **arguments)  # a store belongs to one event loop at a time
     reads = {
         "django get": lambda: django.get("new"),
         "django get_many": lambda: django.get_many(["new"]),
@@ -92,9 +93,9 @@ def reads_of(d, **arguments):
         "django has_key": lambda: django.has_key("new"),
         "cachelib get": lambda: cachelib.get("new"),
         "cachelib has": lambda: cachelib.has("new"),
-        "key_value get": lambda: asyncio.run(store.get("new")),
-        "key_value keys": lambda: asyncio.run(store.keys()),
-        "key_value collections": lambda: asyncio.run(store.collections()),
+        "key_value get": lambda: asyncio.run(store().get("new")),
+        "key_value keys": lambda: asyncio.run(store().keys()),
+        "key_value collections": lambda: asyncio.run(store().collections()),
     }
     for name, limiter in limiters(d, timeout=30, **arguments).items():
         reads[f"{name} test"] = lambda limiter=limiter: not result(limiter.test(ONCE))

@@ -10,6 +10,7 @@ import signal
 import stat
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.server.open_node import REVOKE_TIMEOUT
 from tests.support.clusters import wait_until
 from tests.support.serving import ROOT, Serve, all_closed, code, curl, is_ready, ports, run
+from tools.container_context import in_context
 
 pytestmark = pytest.mark.slow
 
@@ -145,6 +147,67 @@ def test_containers_and_compose_file_agree() -> None:
             directory = volume.split(":")[1]
             assert re.search(rf"install --directory .* {directory}\b", text)
         assert service["healthcheck"] == SERVICES["node1"]["healthcheck"]
+
+
+def test_the_image_gets_what_it_needs_and_no_secret():
+    """The build's context has every file that the wheel and the Containerfile need. `make release` builds from it."""
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project, wheel = settings["project"], settings["tool"]["hatch"]["build"]["targets"]["wheel"]
+    needed = ["pyproject.toml", project["readme"], *project["license-files"], *wheel["force-include"]]
+    needed += [f"{package}/__init__.py" for package in wheel["packages"]]
+    needed += re.findall(r"^COPY (\w\S*)", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
+    assert in_context(needed) == needed
+    assert in_context(["deploy/secrets/ca.key", "secrets/token", "replidict/__pycache__/a.pyc"]) == []
+
+
+def test_kubernetes_starts_all_pods_and_stops_none():
+    """The pods start together, because one alone never gets ready. With that policy, Kubernetes' own rolling update
+    would ignore a pod that is down, so it is turned off."""
+    [nodes] = [each["spec"] for each in RESOURCES if each["kind"] == "StatefulSet"]
+    assert (nodes["podManagementPolicy"], nodes.get("updateStrategy")) == ("Parallel", {"type": "OnDelete"})
+
+
+KUBECTL = """#!/bin/sh
+# Stands in for kubectl. Each pod is a file that says "old" or "new", and "ready", "starting" or "broken".
+cd "$(dirname "$0")/pods"
+case "$*" in
+"get --namespace test statefulset "*)
+    echo "1,1,3,$(grep -l ready * | wc -l),$(grep -l new * | wc -l),new"
+    sed -i s/starting/ready/ * ;;
+"get --namespace test pods "*) echo $(grep -l old *) ;;
+"create --raw /api/v1/namespaces/test/pods/"*"/eviction "*)
+    pod=$(sed 's/.*"name": "\\([^"]*\\)".*/\\1/')
+    if grep -L ready * | grep -qvx "$pod"; then
+        echo "Cannot evict pod as it would violate the pod's disruption budget." >&2
+        exit 1
+    fi
+    echo "new starting" > "$pod" ;;
+*) exit 2 ;;
+esac
+"""
+
+
+@pytest.mark.parametrize(
+    ("last", "status", "after"),
+    [
+        ("old ready", 0, ["new ready"] * 3),
+        ("old broken", 0, ["new ready"] * 3),
+        ("new broken", 1, ["old ready", "old ready", "new broken"]),
+    ],
+)
+def test_rolling_keeps_to_the_disruption_budget(tmp_path, last, status, after):
+    """roll.sh only evicts. It begins with a pod that is down, and if the new version is broken, it stops no other pod
+    and says why it gave up."""
+    pods = [tmp_path / "pods" / f"replidict-{number}" for number in range(3)]
+    pods[0].parent.mkdir()
+    for pod, state in zip(pods, ["old ready", "old ready", last], strict=True):
+        pod.write_text(state + "\n")
+    (tmp_path / "kubectl").write_text(KUBECTL)
+    (tmp_path / "kubectl").chmod(0o755)
+    settings = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "ROLL_PAUSE": "0", "ROLL_ROUNDS": "4"}
+    done = subprocess.run([DEPLOY / "roll.sh", "test"], env=settings, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, [pod.read_text().strip() for pod in pods]) == (status, after), done.stderr
+    assert ("disruption budget" in done.stderr) == bool(status)
 
 
 def test_the_resources_of_kubernetes_are_valid() -> None:
