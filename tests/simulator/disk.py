@@ -228,7 +228,8 @@ class _Connection:
             disk.strike("begin")
             self._writes = []
             return inner.execute(sql)
-        alone = not inner.in_transaction  # such a statement is a whole transaction
+        # A statement outside a transaction is a whole transaction, except `ATTACH`, which commits nothing.
+        alone = not inner.in_transaction and verb != "ATTACH"
         for point in ("begin", "write", "commit") if alone else ("write",):
             disk.strike(point)
         cursor = inner.execute(sql, parameters)
