@@ -102,7 +102,8 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
             f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
             f"applied and never will be. Check {node.needed}, and see in the log of this node whether others refuse it"
         )
+    link = "" if node.status().unreachable_leader is None else f". First check {node.needed}"
     return OutcomeUnknown(
         f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
-        "applied. To find out, read from the same dict with linearizable=True, before you close it"
+        f"applied. To find out, read from the same dict with linearizable=True, before you close it{link}"
     )

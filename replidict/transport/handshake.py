@@ -76,17 +76,22 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Says why the sender is closing the connection. In secret mode, `mac` authenticates the code "duplicate", which
-    stops the receiver. An acceptor sends this instead of its `Proof`."""
+    """Says why the sender is closing the connection."""
 
     code: _Text
     text: _Text
-    mac: _Bytes = b""
+
+
+class DuplicateRefused(Refused, frozen=True, tag=4):
+    """A refusal that stops the receiver for good (see `raft.duplicates`). An acceptor sends it instead of its `Proof`,
+    so in secret mode it has a `mac` of its own. Releases before 0.4.0 get a plain `Refused` instead."""
+
+    mac: _Bytes
 
 
 decode_preamble: Callable[[bytearray], Preamble | Refused] = msgspec.msgpack.Decoder(Preamble | Refused).decode
 decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpack.Decoder(
-    Hello | Proof | Refused
+    Hello | Proof | Refused | DuplicateRefused
 ).decode
 
 
@@ -128,9 +133,9 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # The secret is never sent. Instead, `Security.stretch` derives a shared key from the secret and the cluster id. A
 # client uses the acceptor's cluster id. `transcript` is the SHA-256 hash of both `Hello` frames, each of which contains
 # a fresh nonce. From the shared key, HKDF (RFC 5869, with the transcript as the salt) derives three keys for each
-# direction. One is for the proof, which is the HMAC-SHA256 of the transcript, and one for `Refused.mac`, which is
-# computed in the same way. The third is for the tags. A tag is the 16-byte BLAKE2b hash (RFC 7693) of a counter and the
-# body.
+# direction. One is for the proof, which is the HMAC-SHA256 of the transcript, and one for `DuplicateRefused.mac`,
+# which is computed in the same way. The third is for the tags. A tag is the 16-byte BLAKE2b hash (RFC 7693) of a
+# counter and the body.
 
 
 HANDSHAKE_MAX_BYTES = 4096
@@ -141,7 +146,7 @@ PING, CLOSE = b"\x00", b"\x01"
 _REFUSALS = frozenset(
     {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied"}
 )
-"""The error codes that a session accepts in `Refused`. "duplicate" is accepted only if it is authenticated."""
+"""The error codes that a session accepts in `Refused`."""
 
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
@@ -398,12 +403,12 @@ class WireSession:
         if isinstance(message, Refused):
             # accept only these codes: others, such as `ended`, have a special meaning on this side
             code = message.code if message.code in _REFUSALS else "refused"
-            if message.code == "duplicate" and self._is_authentic(message):
-                code = message.code
+            if isinstance(message, DuplicateRefused) and self._is_authentic(message):
+                code = "duplicate"
             raise WireError(code, printable(message.text), by_peer=True)
         return message
 
-    def _is_authentic(self, refusal: Refused) -> bool:
+    def _is_authentic(self, refusal: DuplicateRefused) -> bool:
         """Whether a refusal comes from a node of this cluster. With TLS, the peer's certificate has been checked by the
         time its `Hello` is accepted."""
         if self.peer is None or self.is_client or (self._called is None and not self.proven):
@@ -514,6 +519,8 @@ class WireSession:
         """Send the peer the reason, and raise `WireError`."""
         text = printable(text)
         room = self.tag_bytes if self._send is not None else 0
-        mac = self._refusal_macs[0] if code == "duplicate" else b""
-        self.output.append(self.seal(frame(encode(Refused(code, text, mac)), room)))
+        refusal = Refused(code, text)
+        if code == "duplicate" and self.peer is not None and self.peer.process_id:
+            refusal = DuplicateRefused(code, text, self._refusal_macs[0])
+        self.output.append(self.seal(frame(encode(refusal), room)))
         raise WireError(code, text)

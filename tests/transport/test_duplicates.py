@@ -7,7 +7,7 @@ import pytest
 from replidict.protocol.peer_messages import encode
 from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.framing import frame
-from replidict.transport.handshake import Refused
+from replidict.transport.handshake import DuplicateRefused
 from tests.support.link import HIGH, LOW, End
 from tests.support.wire import MODES
 from tests.support.wire_nets import addresses, held_back
@@ -18,7 +18,7 @@ from tests.support.wire_nets import addresses, held_back
 def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
     """The refused process learns who has refused it, and neither engine is told of a connection."""
     peers = addresses(2)
-    called, caller = (net.host(address, peers, mode) for address in peers)
+    called, caller = (net.host(address, peers, mode, process_id=address) for address in peers)
     held_back(called)
     duplicate, witness = (caller, called) if duplicate_calls else (called, caller)
     witness.process_refusal = lambda address, process: ("duplicate", "there are two")
@@ -27,17 +27,17 @@ def test_a_duplicate_is_told_whichever_side_calls(net, mode, duplicate_calls):
     assert duplicate.events == witness.events == []
 
 
-@pytest.mark.parametrize("after_hello", [False, True])
-def test_only_who_has_the_secret_can_stop_a_node(certificates, after_hello):
-    """A refusal without the right MAC is an ordinary refusal, for the caller and for the called side."""
+@pytest.mark.parametrize(("after_hello", "code"), [(False, "protocol"), (True, "refused")])
+def test_only_who_has_the_secret_can_stop_a_node(certificates, after_hello, code):
+    """A refusal without the right MAC only ends the connection, for the caller and for the called side."""
     security = certificates.security("secret")
     caller, called = End(HIGH, security, called=LOW), End(LOW, security)
     if after_hello:
         called.receive(caller.take())
         caller.receive(called.take())
     for end in (caller, called):
-        end.receive(frame(encode(Refused("duplicate", "there are two"))))
-        assert end.code == "refused"
+        end.receive(frame(encode(DuplicateRefused("duplicate", "there are two", b""))))
+        assert end.code == code
 
 
 def test_a_process_is_checked_again_when_its_handshake_ends(net):

@@ -322,7 +322,7 @@ class Program:
         machine.on_resume.append(self._resume)
 
     @property
-    def face(self) -> ProgramDict:
+    def async_dict(self) -> ProgramDict:
         """A new `ProgramDict` on the machine's current node."""
         node = self._machine.node
         assert node is not None
@@ -364,7 +364,7 @@ class Program:
         self._runs += 1
         self._world.trace.note(self.name, "begin", f"run {self._runs}")
         rng = random.Random(f"{self._seed} workload {self._number} {self._runs}")
-        self._task = loop.create_task(self._workload(self.face, self._number, rng))
+        self._task = loop.create_task(self._workload(self.async_dict, self._number, rng))
         self._task.add_done_callback(self._ended)
 
     def _end(self) -> None:

@@ -258,7 +258,11 @@ class SimulationFailed(AssertionError):
         self.why = why
 
     def __str__(self) -> str:
-        last = "\n".join(self.trace[-SHOWN:])
+        lines = self.trace[-SHOWN:]
+        of_programs = [line for line in self.trace if line.split()[1:2] == ["program"]]
+        if of_programs and of_programs[-1] not in lines:  # the faults went on long after the programs had ended
+            lines = [*of_programs[-SHOWN // 2 :], "...", *lines[-SHOWN // 2 :]]
+        last = "\n".join(lines)
         return f"seed {self.seed}: {self.why}\n{last}\nIt fails again with simulate(..., seed={self.seed})."
 
 
@@ -423,17 +427,17 @@ class _Run:
         )
 
     def _check(self, check: Callable[[list[Any]], object]) -> None:
-        faces = [program.face for program in self._programs]
+        dicts = [program.async_dict for program in self._programs]
         try:
             if is_coroutine_function(check):
-                task = self._programs[0].run(check(faces))  # type: ignore[arg-type]  # it is a coroutine
+                task = self._programs[0].run(check(dicts))  # type: ignore[arg-type]  # it is a coroutine
                 self._go_on(FINISHING, task.done)
                 if not task.done():
                     self._fail(f"check has not ended within {FINISHING:g} s")
                 self._go_on(0.0, lambda: False)  # let tasks that failed at the same moment report their errors
                 result = task.result()
             else:
-                result = check([face.sync for face in faces])
+                result = check([each.sync for each in dicts])
         except SimulationFailed:
             raise
         except Exception as error:  # noqa: BLE001 -- any error of the user's `check` is reported

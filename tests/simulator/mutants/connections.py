@@ -11,7 +11,7 @@ from tests.simulator import connection_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
 
-@mutant("duplicates 1", 25)
+@mutant("duplicates 1", scenario=scenarios.clones_are_refused_and_stop)
 def one_process_for_each_member() -> Replacements:
     """The connection of a clone replaces that of the original."""
     yield Duplicates, "refusal", lambda self, peer, process: None
