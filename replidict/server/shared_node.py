@@ -173,6 +173,9 @@ class AttachedAdmin:
 TRY_AGAIN = 0.5
 """If the node process could not be started, retry after this many seconds. Disk errors are not retried."""
 
+PER_PROGRAM = ("history_entries", "history_bytes", "switch_interval")
+"""The options that concern only a program's own copy, so they may differ from the node's."""
+
 RECONNECT_DELAY = 0.1
 """Seconds before reconnecting if the node has temporarily refused this program or runs with different options."""
 
@@ -293,7 +296,7 @@ class SharedNode:
             options = wanted.options if reply.settings is None else reply.settings.options
             for name, ours in vars(wanted.options).items():
                 theirs = getattr(options, name)
-                if ours == theirs or name.startswith("history_"):  # each program keeps its own history
+                if ours == theirs or name in PER_PROGRAM:
                     continue
                 why = (
                     f"the node of this shared dict runs with Options({name}={theirs!r}), not {ours!r}: give the same "
@@ -302,6 +305,13 @@ class SharedNode:
                 if name in ("durability", "lease_reads"):
                     return ValueError(f"{self.path}: {why}")
                 self._log_throttle.log(name, clock(), why)
+            priority = (reply.settings or wanted).leader_priority
+            if wanted.address != NO_NETWORK and priority != wanted.leader_priority:
+                why = (
+                    f"the node of this shared dict runs with leader_priority={priority}, not "
+                    f"{wanted.leader_priority}: to change it, stop all programs that share the dict, then start them"
+                )
+                self._log_throttle.log("leader_priority", clock(), why)
         self._learn(reply)
         return None
 

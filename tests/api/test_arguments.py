@@ -110,11 +110,13 @@ _WRONG: dict[str, list[Any]] = {
 def test_wrong_options(field: Field[Any]) -> None:
     """A wrong value raises a `ValueError` that names the option, as soon as the `Options` are created. If the option
     may be 0, the message says so."""
-    wrong: list[Any] = [None, "x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
-    wrong += [-1, True] if field.type in ("int", "float") else []
-    wrong += [10**5000] if field.type == "int" else []
-    wrong += [0] if field.type in ("int", "float") and field.name not in MAY_BE_ZERO else []
-    wrong += [1.5] if field.type != "float" else []
+    kind = str(field.type).removesuffix(" | None")
+    wrong: list[Any] = ["x", [], math.nan, math.inf, *_WRONG.get(field.name, [])]
+    wrong += [None] if kind == field.type else []
+    wrong += [-1, True] if kind in ("int", "float") else []
+    wrong += [10**5000] if kind == "int" else []
+    wrong += [0] if kind in ("int", "float") and field.name not in MAY_BE_ZERO else []
+    wrong += [1.5] if kind != "float" else []
     for value in wrong:
         with pytest.raises(ValueError, match=rf"{field.name}="):
             Options(**{field.name: value})

@@ -32,6 +32,7 @@ from replidict import (
     ReplicatedDict,
     ReplidictError,
     StorageError,
+    nonblocking,
 )
 from replidict.logging_thread import LogWriter
 from replidict.machine.key_map import Overlay
@@ -199,7 +200,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
     belong to another file by then."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     closing = threading.Thread(target=d.close)
-    real_write = os.write
+    real_write = nonblocking.write
     seen: list[bool] = []
 
     def write(descriptor: int, data: bytes) -> int:
@@ -209,7 +210,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
             seen.append(raised_by(lambda: os.fstat(descriptor)) is None)
         return real_write(descriptor, data)
 
-    monkeypatch.setattr(os, "write", write)
+    monkeypatch.setattr(nonblocking, "write", write)
     waker = host_of(d)._waker
     waker.sleeping = True
     try:

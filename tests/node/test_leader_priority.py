@@ -1,0 +1,50 @@
+"""`leader_priority=` reaches the node, and real nodes hand over. The simulator shows the rules."""
+
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.testing.cluster import free_addresses
+from tests.support.clusters import node_of, wait_until
+
+
+def test_the_preferred_node_leads_until_its_disk_gets_slow(tmp_path, monkeypatch, caplog):
+    """Then it hands over to the node that is no tie-breaker, and says why. No write fails meanwhile."""
+    addresses = free_addresses(3)
+    with ExitStack() as stack:
+        tie_breaker, other, preferred = (
+            stack.enter_context(
+                ReplicatedDict(tmp_path / str(n), address=address, peers=addresses, leader_priority=n, timeout=60)
+            )
+            for n, address in enumerate(addresses)
+        )
+        wait_until(lambda: preferred.status().is_leader, "the highest priority leads")
+        store = node_of(preferred).store
+        commit = store.commit
+        monkeypatch.setattr(store, "commit", lambda *index: (time.sleep(0.1 * store.pending), commit(*index))[1])
+        wait_until(lambda: (tie_breaker.increment("n"), other.status().is_leader)[1], "the other node leads")
+        assert preferred.status().disk_wait >= 0.1
+        wait_until(lambda: f"over to {addresses[1]}, because it is slow: its disk" in caplog.text, "the log says why")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict on Windows")
+def test_a_shared_node_has_the_priority_of_its_first_program(tmp_path, caplog):
+    """A program that gives another one is warned."""
+    (address,) = free_addresses(1)
+    with (
+        ReplicatedDict(tmp_path, address=address, share=True, leader_priority=7) as first,
+        ReplicatedDict(tmp_path, address=address, share=True, leader_priority=2) as second,
+    ):
+        assert first.status().leader_priority == second.status().leader_priority == 7
+    assert "runs with leader_priority=7, not 2" in caplog.text
+
+
+@pytest.mark.parametrize("priority", [-1, 1.5, "2", True, None, 2**62])
+def test_an_invalid_priority_is_refused(tmp_path, priority):
+    """Nothing is created."""
+    with pytest.raises(ValueError, match="leader_priority="):
+        ReplicatedDict(tmp_path / "d", leader_priority=priority)
+    assert not (tmp_path / "d").exists()
