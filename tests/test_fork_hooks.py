@@ -17,7 +17,7 @@ import pytest
 from replidict import fork_hooks
 from replidict.fork_hooks import open_closed_in_child
 from replidict.storage.directory import Directory
-from replidict.transport import sockets as tcp_connection
+from replidict.transport import sockets as transport_sockets
 from replidict.transport import unix
 from tests.support.clusters import free_addresses
 
@@ -58,11 +58,11 @@ def test_address(closed_already: int) -> None:
     fail = Mock(side_effect=OSError(errno.EBADF, "Bad file descriptor"))
     _kept = [open_closed_in_child(lambda: Mock(close=fail)) for _ in range(closed_already)]
     (address,) = free_addresses(1)
-    sockets = tcp_connection.listening(address)
+    sockets = transport_sockets.listening(address)
     with child():
         for sock in sockets:
             sock.close()
-        for sock in tcp_connection.listening(address):
+        for sock in transport_sockets.listening(address):
             sock.close()
 
 

@@ -241,8 +241,8 @@ class Measured(NamedTuple):
 def bench(connect: Callable[[], Client], seconds: float, connections: int, size: int, as_json: bool) -> None:
     """Measure the throughput and latency of a cluster.
 
-    This puts load on the cluster. It writes keys that begin with "replidict-bench/", and deletes them at the
-    end. The results include the time spent in the network and in this process.
+    This puts load on the cluster. It writes keys under "replidict-bench/", and deletes them at the end. The results
+    include the network and this process.
     """
     value = encode(bytes(size))
     operations: dict[str, Callable[[bytes, int, float], msg.Request]] = {

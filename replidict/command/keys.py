@@ -348,8 +348,8 @@ def watch(
 ) -> None:
     """Print changes as they happen.
 
-    Watches KEY, a prefix, or all keys until you press Ctrl-C, and switches to another node if the connection
-    is lost. With --json, each line holds the changes of one revision.
+    Watches KEY, a prefix, or all keys until Ctrl-C, and switches to another node if the connection is lost. With
+    --json, each line is one revision.
     """
     if key is not None and prefix is not None:
         raise click.UsageError("give KEY or --prefix, not both")

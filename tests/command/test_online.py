@@ -29,7 +29,7 @@ from hypothesis import assume, given
 
 from replidict import Options, ReplicatedDict, SecurityError
 from replidict.client import Client, UnreachableError
-from replidict.command import cluster as bench
+from replidict.command import cluster as command_cluster
 from replidict.command import disk
 from replidict.command.literals import for_scripts, from_input, hint_at_literal, read, shown
 from replidict.command.main import main
@@ -577,7 +577,7 @@ def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
 
 def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """`bench` measures each operation with one connection and with several, and leaves no keys behind."""
-    monkeypatch.setattr(bench, "KEYS", 5)
+    monkeypatch.setattr(command_cluster, "KEYS", 5)
     said = json.loads(out(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json"))
     assert [(each["operation"], each["connections"]) for each in said["results"]] == [
         (name, count) for name in ("set", "get", "get --local") for count in (1, 3)

@@ -24,8 +24,7 @@ from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.peer_messages import Entry
-from replidict.storage import log as compaction
-from replidict.storage import state_table
+from replidict.storage import log, state_table
 from tests.support.state_machine import (
     NONCE,
     apply_next,
@@ -480,7 +479,7 @@ def test_snapshot_and_tail_equal_full_replay(history: list[bytes], steps: list[A
     the node crashes or restarts."""
     with pytest.MonkeyPatch.context() as patch, in_memory() as directory:
         patch.setattr(state_table, "GATHER_ENTRIES", gather_entries)
-        patch.setattr(compaction, "COMPACT_STEP", 3)
+        patch.setattr(log, "COMPACT_STEP", 3)
         disk = Disk(directory)
         disk.store.set_vote(1, None)
         for appended, unapplied, end in [*steps, (len(history), 0, Disk.close)]:

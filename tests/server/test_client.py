@@ -26,9 +26,9 @@ from replidict import (
     ReplicatedDict,
     ReplidictError,
     SecurityError,
+    threads,
 )
 from replidict import client as client_module
-from replidict import threads as thread_pool
 from replidict.client import Client, UnreachableError
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.node.calls import rounded
@@ -330,7 +330,7 @@ def test_a_time_in_an_error_is_the_one_asked_for() -> None:
 
 def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node starts threads for clients only when there are requests, and ends them when they are idle."""
-    monkeypatch.setattr(thread_pool, "IDLE", 0.05)
+    monkeypatch.setattr(threads, "IDLE", 0.05)
     with cluster(tmp_path, 1) as nodes:
         assert pools(nodes[0]) == []
         with client_of(nodes[0]) as client:
@@ -338,7 +338,7 @@ def test_threads_go_when_there_is_nothing_to_do(tmp_path: Path, monkeypatch: pyt
                 exercise(client, nodes[0], f"k{number}")
                 wait_until(lambda: len(pools(nodes[0])) <= 3, "idle threads have ended, and no more were started")
         wait_until(lambda: pools(nodes[0]) == [], "the threads are gone")
-        monkeypatch.setattr(thread_pool, "IDLE", 300.0)
+        monkeypatch.setattr(threads, "IDLE", 300.0)
         exercise_anew(nodes[0])
         begun = time.monotonic()
     assert time.monotonic() < begun + 60, "closing waits for no thread that has nothing to do"

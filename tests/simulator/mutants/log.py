@@ -15,8 +15,8 @@ from replidict.raft import (
     outbox,
     replication,
 )
-from replidict.raft import replication as append_entries
-from replidict.raft import state as progress
+from replidict.raft import replication as raft_replication
+from replidict.raft import state as raft_state
 from replidict.raft.state import Role
 from replidict.storage import schema, store
 from replidict.storage.log import CachedLog
@@ -29,7 +29,7 @@ from tests.simulator.mutants.mutant import Replacements, mutant
 def delete_only_from_a_conflict() -> Replacements:
     """A late message deletes entries that match, and that may be committed."""
 
-    def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
+    def match(self: raft_replication.Follower, message: AppendEntries) -> int | None:
         held = self._state.log
         if message.prev_index >= held.start.index and held.term_at(message.prev_index) != message.prev_term:
             return None
@@ -40,26 +40,26 @@ def delete_only_from_a_conflict() -> Replacements:
             self._log.extend(entries)
         return message.prev_index + len(message.entries)
 
-    yield append_entries.Follower, "_match", match
+    yield raft_replication.Follower, "_match", match
 
 
 @mutant("E1", scenario=scenarios.no_entry_is_deleted_or_sent_again)
 def never_lower_next_index() -> Replacements:
     """The leader sends entries again that are in flight. (In PySyncObj, the follower also deletes them first.)"""
 
-    def acknowledged(self: progress.Peer, match_index: int) -> None:
+    def acknowledged(self: raft_state.Peer, match_index: int) -> None:
         original(self, match_index)
         self.next_index = match_index + 1
 
-    original = progress.Peer.acknowledged
-    yield progress.Peer, "acknowledged", acknowledged
+    original = raft_state.Peer.acknowledged
+    yield raft_state.Peer, "acknowledged", acknowledged
 
 
 @mutant("fig. 2, rule 2", 25)
 def refuse_what_does_not_follow() -> Replacements:
     """A follower accepts entries whose previous entry is not the leader's, so logs diverge."""
 
-    def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
+    def match(self: raft_replication.Follower, message: AppendEntries) -> int | None:
         held = self._state.log
         if message.prev_index > held.last_index:
             return None
@@ -74,26 +74,26 @@ def refuse_what_does_not_follow() -> Replacements:
                 break
         return message.prev_index + len(message.entries)
 
-    yield append_entries.Follower, "_match", match
+    yield raft_replication.Follower, "_match", match
 
 
 @mutant("E1", 150)
 def acknowledge_what_was_verified() -> Replacements:
     """A follower acknowledges its whole log, including entries that the leader's message did not cover."""
 
-    def match(self: append_entries.Follower, message: AppendEntries) -> int | None:
+    def match(self: raft_replication.Follower, message: AppendEntries) -> int | None:
         found = original(self, message)
         return None if found is None else self._state.log.last_index
 
-    original = append_entries.Follower._match
-    yield append_entries.Follower, "_match", match
+    original = raft_replication.Follower._match
+    yield raft_replication.Follower, "_match", match
 
 
 @mutant("E2", scenario=scenarios.a_late_acknowledgement, nodes=5)
 def terms_on_acknowledgements() -> Replacements:
     """A late acknowledgement from an earlier term counts for a leader that was elected again."""
 
-    def on_append_reply(self: replication.Replication, sender: progress.Peer, message: AppendReply) -> None:
+    def on_append_reply(self: replication.Replication, sender: raft_state.Peer, message: AppendReply) -> None:
         if message.term < self._state.term:
             message = msgspec.structs.replace(message, term=self._state.term)
         original(self, sender, message)
@@ -105,7 +105,7 @@ def terms_on_acknowledgements() -> Replacements:
 def sent_at_once(kind: type[Any]) -> Replacements:
     """Send messages of this kind without waiting for the disk."""
 
-    def hold(self: outbox.Outbox, receiver: progress.Peer, message: Any) -> None:
+    def hold(self: outbox.Outbox, receiver: raft_state.Peer, message: Any) -> None:
         if isinstance(message, kind):
             self.send(receiver, message)
         else:
@@ -240,11 +240,11 @@ def commit_by_counting_own_term_only() -> Replacements:
 def commit_only_what_was_verified() -> Replacements:
     """A follower treats entries as committed before it knows that they match the leader's."""
 
-    def commit_to(self: append_entries.Follower, commit_index: int) -> None:
+    def commit_to(self: raft_replication.Follower, commit_index: int) -> None:
         state = self._state
         state.commit_index = max(state.commit_index, min(commit_index, state.log.last_index))
 
-    yield append_entries.Follower, "_commit_to", commit_to
+    yield raft_replication.Follower, "_commit_to", commit_to
 
 
 @mutant("E5", 25)
@@ -252,7 +252,7 @@ def acknowledge_a_snapshot_when_installed() -> Replacements:
     """A snapshot is acknowledged when it has arrived, even if it can't be installed."""
 
     def on_snapshot_piece(
-        self: install_snapshot.InstallSnapshot, sender: progress.Peer, message: SnapshotPiece
+        self: install_snapshot.InstallSnapshot, sender: raft_state.Peer, message: SnapshotPiece
     ) -> None:
         original(self, sender, message)
         incoming = self._incoming

@@ -7,8 +7,7 @@ from typing import Any
 
 from replidict.protocol.peer_messages import AddMember, RemoveMember, Verdict
 from replidict.raft import engine, reconfiguration, replication, state
-from replidict.raft import state as configuration
-from replidict.raft import state as quorum_rounds
+from replidict.raft import state as raft_state
 from replidict.raft.state import MemberSet
 from replidict.storage import schema, store
 from replidict.testing.simulator.network import SimulatedTransport
@@ -46,19 +45,19 @@ def change_in_a_term_of_ones_own() -> Replacements:
 def in_force_when_appended() -> Replacements:
     """A configuration is used only once it is committed, so nodes count the majorities of different configurations."""
 
-    def note(self: configuration.Configurations, entries: Any) -> bool:
+    def note(self: raft_state.Configurations, entries: Any) -> bool:
         found = original_note(self, entries)
         self.current = self._known[0]
         return found
 
-    def applied(self: configuration.Configurations, index: int) -> MemberSet | None:
+    def applied(self: raft_state.Configurations, index: int) -> MemberSet | None:
         members = original_applied(self, index)
         self.current = self._known[0]
         return members
 
-    original_note, original_applied = configuration.Configurations.note, configuration.Configurations.applied
-    yield configuration.Configurations, "note", note
-    yield configuration.Configurations, "applied", applied
+    original_note, original_applied = raft_state.Configurations.note, raft_state.Configurations.applied
+    yield raft_state.Configurations, "note", note
+    yield raft_state.Configurations, "applied", applied
 
 
 @mutant("thesis 4.1", scenario=member_scenarios.a_backup_beside_a_change)
@@ -79,21 +78,21 @@ def members_before_the_state() -> Replacements:
 def taken_back_with_its_entry() -> Replacements:
     """A configuration stays in force although its entry was cut off."""
 
-    def cut(self: configuration.Configurations, index: int) -> bool:
+    def cut(self: raft_state.Configurations, index: int) -> bool:
         return False
 
-    yield configuration.Configurations, "cut", cut
+    yield raft_state.Configurations, "cut", cut
 
 
 @mutant("E8", 50, changing=True)
 def in_force_after_a_restart() -> Replacements:
     """After a restart, a node uses the last committed configuration, not a later one in its log."""
 
-    def init(self: configuration.Configurations, applied: MemberSet, entries: Any = ()) -> None:
+    def init(self: raft_state.Configurations, applied: MemberSet, entries: Any = ()) -> None:
         original(self, applied)
 
-    original = configuration.Configurations.__init__
-    yield configuration.Configurations, "__init__", init
+    original = raft_state.Configurations.__init__
+    yield raft_state.Configurations, "__init__", init
 
 
 @mutant("thesis 4.2.1", 25, changing=True)
@@ -155,10 +154,10 @@ def listen_until_it_is_committed() -> Replacements:
     """A node ignores a member that an uncommitted change removes. If that member is elected, it can't undo the change
     there."""
 
-    def addresses(self: configuration.Configurations) -> frozenset[str]:
+    def addresses(self: raft_state.Configurations) -> frozenset[str]:
         return self.current.all
 
-    yield configuration.Configurations, "addresses", property(addresses)
+    yield raft_state.Configurations, "addresses", property(addresses)
 
 
 @mutant("thesis 4.2.2, fig. 4.6", scenario=member_scenarios.a_voter_that_is_let_go_is_needed, nodes=4)
@@ -206,7 +205,7 @@ def hear_non_members_on_the_members() -> Replacements:
 def never_go_back_to_older_members() -> Replacements:
     """A node adopts a configuration from another member even if it is older than its own."""
 
-    def adopt(self: configuration.Configurations, committed: MemberSet, commit_index: int) -> bool:
+    def adopt(self: raft_state.Configurations, committed: MemberSet, commit_index: int) -> bool:
         if committed == self._known[0]:
             return False
         self._known = [committed, *(members for members in self._known if members.index > committed.index)]
@@ -217,7 +216,7 @@ def never_go_back_to_older_members() -> Replacements:
         self._members = members
         self._dirty = True
 
-    yield configuration.Configurations, "adopt", adopt
+    yield raft_state.Configurations, "adopt", adopt
 
 
 @mutant("majority", scenario=member_scenarios.a_new_leader_knows_nobody_yet)
@@ -237,9 +236,9 @@ def count_who_has_answered() -> Replacements:
 def count_again_when_members_leave() -> Replacements:
     """A read that waits for a removed member's answer waits for ever."""
 
-    def count(self: quorum_rounds.QuorumRounds) -> None:
+    def count(self: raft_state.QuorumRounds) -> None:
         if self._state.members.voters != {self._state.address}:  # a single voter gets no answers
             original(self)
 
-    original = quorum_rounds.QuorumRounds.count
-    yield quorum_rounds.QuorumRounds, "count", count
+    original = raft_state.QuorumRounds.count
+    yield raft_state.QuorumRounds, "count", count
