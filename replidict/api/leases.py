@@ -91,7 +91,7 @@ class Lease(BaseLease):
     """
 
     def revoke(self) -> None:
-        """End the lease now, and delete its keys as one change. Does nothing if the lease has already ended.
+        """End the lease now, and delete its keys, up to 1,000 in one change. Does nothing if it has already ended.
 
         `lost` is set at once. The call then waits until the keys are deleted, up to the dict's timeout. If no majority
         can be reached in that time, the keys are deleted later: when a majority can be reached again, or when the lease

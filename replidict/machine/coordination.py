@@ -68,12 +68,14 @@ class CoordinationState:
         """How many keys and leases this node has seen expire."""
         self.changed_earlier: dict[str, bytes | None] = {}
         """Rows that have changed since the last `take_changes`, and were encoded before their keys were cleared."""
-        self._limit = self._budget = sys.maxsize
+        self.limit = sys.maxsize
+        """The size of a piece at the cluster's feature level."""
+        self._budget = self.limit
         self.load({}, {})
 
     def use_level(self, level: int) -> None:
         """Follow the rules of this feature level."""
-        self._limit = PIECE if level >= 4 else sys.maxsize
+        self.limit = PIECE if level >= 4 else sys.maxsize
 
     @property
     def has_overdue(self) -> bool:
@@ -99,14 +101,14 @@ class CoordinationState:
         self.clock.now = self.clock.time_after(tick.milliseconds)
         self.expired += len(piece.keys) + len(piece.leases)
         self._end(piece, "expire")
-        for position in self._orphans[-self._limit :]:
+        for position in self._orphans[-self.limit :]:
             self.dirty.add(f"deadline:{position}")
             self.queues.dirty_jobs.add(position)
-        del self._orphans[-self._limit :]
+        del self._orphans[-self.limit :]
 
     def due(self, milliseconds: int) -> Piece:
         """Return what a `Tick` with this time would end. This changes nothing."""
-        clock, limit = self.clock, self._limit
+        clock, limit = self.clock, self.limit
         now = clock.time_after(milliseconds)
         if not clock.is_due(now):
             return _NOTHING
@@ -132,7 +134,7 @@ class CoordinationState:
         """Return the first leases that fit into one piece, the first lease alone if it must be split (rule 4), and
         whether all leases fit."""
         fitting: list[int] = []
-        room = self._limit
+        room = self.limit
         for lease in leases:
             room -= self._size(lease)
             if room < 0:
@@ -146,7 +148,7 @@ class CoordinationState:
             (lease, request)
             for lease in split
             for request in heapq.nsmallest(
-                self._limit - len(self.leases.open[lease].keys),
+                self.limit - len(self.leases.open[lease].keys),
                 [*self.locks.requests_of(lease), *self.queues.requests_of(lease)],
             )
         ]
@@ -168,7 +170,7 @@ class CoordinationState:
 
     def begin_batch(self) -> None:
         """Allow the `EndLeases` operations of the next batch to end about one piece between them."""
-        self._budget = self._limit
+        self._budget = self.limit
 
     def end_leases(self, op: cmd.EndLeases) -> cmd.Result:
         """Apply `EndLeases`."""
@@ -177,7 +179,7 @@ class CoordinationState:
             return None
         leases, split, is_last = self._fitting(known)
         self._budget -= sum(map(self._size, leases + split))
-        keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self._limit)]
+        keys = [key for lease in leases + split for key in self.leases.keys_of(lease, self.limit)]
         self._end(Piece(keys, leases, self._first_requests(split), [], is_last), "delete")
         return len(leases) if is_last else None
 
@@ -217,7 +219,7 @@ class CoordinationState:
 
     def forget_cleared(self, positions: Iterable[int], count: int) -> None:
         """Like `forget_keys`, for `count` keys that were cleared (rule 6)."""
-        if count <= self._limit:
+        if count <= self.limit:
             self.forget_keys(positions)
         elif self.leases.expiring or self.queues.jobs:
             # Which rows become orphans must not depend on when this node last called `take_changes`.

@@ -533,11 +533,15 @@ class KeyMap:
             else:  # two comparisons are faster than calling `startswith`
                 found = [key for key in self.items if type(key) is str and prefix <= key < behind]
         if found:
-            removed = self._pop_all(_Under(prefix, found))
-            self.coordination.forget_cleared(map(attrgetter("position"), removed), len(removed))
-            self._changes.deleted += removed
-            self._add_removal_events(removed, prefix)
+            self.clear_keys(_Under(prefix, found), prefix)
         return len(found)
+
+    def clear_keys(self, keys: Mapping[Hashable, None], prefix: str) -> None:
+        """Like `remove_all`, but with as little work per key as possible. All keys must begin with `prefix`."""
+        removed = self._pop_all(keys)
+        self.coordination.forget_cleared(map(attrgetter("position"), removed), len(removed))
+        self._changes.deleted += removed
+        self._add_removal_events(removed, prefix)
 
     def _add_removal_events(self, removed: list[Item], prefix: str = "") -> None:
         """Record for watches that the current revision deletes these items."""

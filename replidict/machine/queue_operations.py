@@ -50,6 +50,9 @@ def append(keys: KeyMap, op: cmd.Append) -> cmd.Result:
     number, key = _next_entry(keys, op.prefix, series)
     series, beyond = series.with_last(number, op.keep)
     old = [each for n in beyond if (each := key_of(op.prefix, n)) in keys.items]
+    if len(old) > keys.coordination.limit:  # `keep` has been lowered
+        keys.clear_keys(dict.fromkeys(old), op.prefix)
+        old = []
     if old:
         keys.revision += 1
         for each in old:

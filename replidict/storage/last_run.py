@@ -57,6 +57,7 @@ class LastRun:
         """`clock` is the boot clock. If `boot_id` is None, nothing is read or written."""
         self._path, self._clock = directory / NAME, clock
         self._known_boot = boot_id is not None
+        self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
         self._run = run = _Run(boot_id or "", (store.identity.cluster_id, store.identity.node_id), _inode(directory))
         last = self._read() if self._known_boot else None
         if last is not None and self._counts(last):
@@ -101,12 +102,13 @@ class LastRun:
         return None
 
     def _write(self) -> None:
-        if not self._known_boot:
-            return
+        if not self._known_boot or _inode(self._path.parent) != self._run.directory:
+            return  # the directory may have been replaced by that of another node
+        create, self._create = self._create, 0
         self._run.written_at = self._clock()
         data = msgspec.json.encode(self._run).ljust(SIZE)
         try:
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | BINARY, 0o600)
+            descriptor = os.open(self._path, os.O_WRONLY | create | BINARY, 0o600)
             try:
                 os.write(descriptor, zlib.crc32(data).to_bytes(4) + data)
             finally:

@@ -112,6 +112,14 @@ def test_clearing_leaves_rows_to_later_ticks(fill, clear):
     assert not rows(log)
 
 
+def test_lowering_keep_clears_the_old_entries():
+    """A long stream is cut at once, in the same way as a sub-dict is cleared."""
+    log = filled([cmd.Append("s/", encode(number), None) for number in range(30)])
+    assert log.perform(cmd.Append("s/", encode(30), 2)) == 31
+    assert list(log.map.values()) == [29, 30]
+    assert (len(log.changes.rows), len(log.changes.deleted)) == (1, 29)
+
+
 def test_no_lock_and_no_job_waits_for_a_backlog_of_keys():
     """Keys that are due earlier don't delay the end of a lease, or of a job's delay."""
     log = filled([*expiring_keys(30), cmd.OpenLease(1, 20), cmd.OpenLease(2, 900), cmd.PutJob("q/", encode(1), 0, 20)])

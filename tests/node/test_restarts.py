@@ -11,6 +11,7 @@ import pytest
 from replidict import ReplicatedDict, operating_system
 from replidict.server import open_node
 from replidict.storage import last_run
+from tests.support.clusters import node_of
 from tests.support.concurrency import run
 
 pytestmark = pytest.mark.skipif(operating_system.boot_id() is None, reason="this system has no boot id")
@@ -71,6 +72,23 @@ def test_nothing_counts_if_the_record_is_damaged(path, shift_clock, damage):
     record.write_bytes(damage(record.read_bytes()))
     shift_clock(HOUR)
     assert hours_counted(path) == 0
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_directory_that_was_taken_away_is_left_alone(d, tmp_path, replaced):
+    """A running node neither writes into an emptied directory, nor over the record of another node."""
+    directory = tmp_path / "records"
+    directory.mkdir()
+    record = last_run.LastRun(node_of(d).store, directory, "boot", operating_system.clock)
+    record.note_offset(1, 0)
+    if replaced:
+        directory.rename(tmp_path / "moved")
+        directory.mkdir()
+        (directory / last_run.NAME).write_bytes(b"theirs")
+    else:
+        (directory / last_run.NAME).unlink()
+    record.note_offset(2, 0)
+    assert [each.read_bytes() for each in directory.iterdir()] == [b"theirs"] * replaced
 
 
 def test_the_wall_clock_does_not_count(path, monkeypatch):
