@@ -11,19 +11,22 @@ import json
 import logging
 import os
 import random
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter, sleep
 from typing import Any
 
-from benchmarks.measure import mean_microseconds, run_coroutines, run_futures, run_threads, summary
+from benchmarks.measure import mean_microseconds, run_coroutines, run_futures, run_paced, run_threads, summary
 from benchmarks.measured_system import Store, Value
 
 SAMPLE = 4096
 """How many keys each thread cycles through."""
 
 TEXT = "a short string"
+
+SWITCH_INTERVAL = sys.getswitchinterval()
 
 
 def open_store(kind: str, config: dict[str, Any]) -> Store:
@@ -59,7 +62,9 @@ class Jobs:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._stop = threading.Event()
-        self._hogs: list[threading.Thread] = []
+        self._computing: list[threading.Thread] = []
+        self._loops = 0
+        self._flask_writes: list[float] = []
         self._following = threading.Event()
         self._watches: list[Any] = []
 
@@ -328,22 +333,61 @@ class Jobs:
         store: Any = self._store
         return os.path.getsize(os.path.join(store.dict._host.path, "replidict.db"))
 
-    def hog(self, *, threads: int) -> None:
+    def paced(self, *, kind: str, per_second: float | None, seconds: float) -> dict[str, Any]:
+        """Write, or read linearizably, from one thread."""
+        store, value = self._store, os.urandom(100)
+        operation = {"write": lambda: store.set(key_of(0), value), "read": lambda: store.strong_get(key_of(0))}[kind]
+        return run_paced(operation, per_second, seconds)
+
+    def round_trips(self, *, port: int, per_second: float | None, seconds: float) -> dict[str, Any]:
+        """Send a byte to an echo server and wait for it, again and again, at the default switch interval."""
+        await_default_interval()
+        with socket.create_connection(("127.0.0.1", port)) as sock:
+            return run_paced(lambda: (sock.sendall(b"!"), sock.recv(1)), per_second, seconds)
+
+    def serve_flask(self) -> int:
+        """Start the Flask application, and return its port."""
+        from benchmarks.flask_application import serve
+
+        return serve(self._store, self._flask_writes)
+
+    def flask_writes(self) -> dict[str, float]:
+        """Return the figures of the application's writes since the last call."""
+        times = self._flask_writes.copy()
+        self._flask_writes.clear()
+        return summary(times, sum(times))
+
+    def loops_per_second(self, *, seconds: float, undisturbed: bool = False) -> float:
+        """Return the throughput of the computing threads. If `undisturbed`, measure at the default switch interval."""
+        if undisturbed:
+            await_default_interval()
+        loops, start = self._loops, perf_counter()
+        sleep(seconds)
+        return (self._loops - loops) / (perf_counter() - start)
+
+    def compute(self, *, threads: int) -> None:
         """Run pure-Python busy loops in this process until `calm` is called."""
 
         def busy() -> None:
             while not self._stop.is_set():
                 sum(range(1000))
+                self._loops += 1
 
-        self._hogs = [threading.Thread(target=busy, daemon=True) for _ in range(threads)]
-        for each in self._hogs:
+        self._computing = [threading.Thread(target=busy, daemon=True) for _ in range(threads)]
+        for each in self._computing:
             each.start()
 
     def calm(self) -> None:
         self._stop.set()
-        for each in self._hogs:
+        for each in self._computing:
             each.join()
         self._stop.clear()
+
+
+def await_default_interval() -> None:
+    """Wait until the node has restored the switch interval."""
+    while sys.getswitchinterval() != SWITCH_INTERVAL:
+        sleep(0.05)
 
 
 def first_read(store: Store, key: str) -> object:

@@ -8,7 +8,7 @@ import threading
 from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import cycle
-from time import perf_counter
+from time import perf_counter, sleep
 from typing import Any
 
 Operation = Callable[[str], object]
@@ -74,6 +74,17 @@ def run_threads(
         thread.join()
     found = summary([each for record in records for each in record], max(ends) - start)
     return {**found, "errors": len(errors), "error": errors[0] if errors else None}
+
+
+def run_paced(operation: Callable[[], object], per_second: float | None, seconds: float) -> dict[str, Any]:
+    """Call the operation from this thread at a steady rate, or back to back if `per_second` is None."""
+    record, start = list[float](), perf_counter()
+    while (before := perf_counter()) < start + seconds:
+        operation()
+        record.append(perf_counter() - before)
+        if per_second is not None and (left := start + len(record) / per_second - perf_counter()) > 0:
+            sleep(left)
+    return summary(record, before - start)
 
 
 def run_futures(submit: Callable[[str], Any], keys: Sequence[str], seconds: float, under_way: int) -> dict[str, Any]:

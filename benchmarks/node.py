@@ -30,6 +30,7 @@ class Replidict:
             secret=config.get("secret"),
             tls=TLS(cert=tls[0], key=tls[1], ca=tls[2]) if tls else None,
             share=config.get("share", False),
+            leader_priority=config.get("leader_priority", 1),
             options=Options(**config.get("options", {})),
         )
         if config.get("lets_attach"):

@@ -63,8 +63,8 @@ def plain(result: Result) -> str:
     return "\n".join(lines)
 
 
-INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "hog", "prefixes", "shrink")
-"""Benchmarks for people who work on replidict. They are shown in a terminal, but not on the page of Markdown."""
+INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "busy", "flask", "prefixes", "shrink")
+"""Benchmarks that are shown in a terminal, but not on the page of Markdown. Other pages of docs/ cite some of them."""
 
 UNTOLD = ("p99", "max", "CPU", "lag", "payload", "mean")
 """Tables that compare systems leave out the figures that begin with these words. The report for a terminal has them."""

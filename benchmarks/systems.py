@@ -147,8 +147,11 @@ class Cluster:
             member.kill()
 
 
-def embedded(kind: str, root: Path, count: int, program: Path | None = None, **config: Any) -> list[Member]:
-    """Create members that run in the same process as their clients. A single node of replidict has no network."""
+def embedded(
+    kind: str, root: Path, count: int, program: Path | None = None, *, pinned: bool = False, **config: Any
+) -> list[Member]:
+    """Create members that run in the same process as their clients. A single node of replidict has no network. If
+    `pinned`, the first member leads, however slow it is."""
     addresses = [None] if kind == "replidict" and count == 1 else free_addresses(count)
     return [
         Embedded(
@@ -157,6 +160,7 @@ def embedded(kind: str, root: Path, count: int, program: Path | None = None, **c
                 "path": str(root / f"n{number}"),
                 "address": address,
                 "peers": [each for each in addresses if each != address],
+                **({"leader_priority": int(number == 0)} if pinned else {}),
                 **config,
             },
             program,

@@ -8,6 +8,6 @@ from benchmarks.suite.benchmark import Benchmark
 
 NAMES = (
     "floors writes futures aio share watch locks transactions prefixes anatomy values reads bulk failover restart "
-    "catchup snapshot join large shrink idle durability modes hog five"
+    "catchup snapshot join large shrink idle durability modes busy flask five"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())

@@ -1,0 +1,121 @@
+"""Calls beside threads that compute: how long they take, what they cost those threads, and whether a busy leader slows
+down the other members.
+
+The yardstick is one blocking TCP round trip from the same program at the default switch interval, which is the least
+that a client of any server pays.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import product
+
+from benchmarks.processes import Child
+from benchmarks.results import Note, Row
+from benchmarks.settings import Measured, Settings, latency
+from benchmarks.suite.benchmark import Benchmark
+
+WARM_UP = 0.5
+"""How long threads compute before calls are timed, in seconds."""
+
+
+@contextmanager
+def echo_server() -> Iterator[int]:
+    """Run a server on loopback that sends back what it receives. Yields its port."""
+
+    def serve() -> None:
+        while True:
+            try:
+                connection, _ = listener.accept()
+            except OSError:
+                return
+            with connection:
+                while data := connection.recv(100):
+                    connection.sendall(data)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)
+            thread.join()
+
+
+@contextmanager
+def computing(client: Child, threads: int) -> Iterator[None]:
+    """Let threads compute in the client's process."""
+    client.call("compute", threads=threads)
+    try:
+        time.sleep(WARM_UP)
+        yield
+    finally:
+        client.call("calm")
+
+
+def own_calls(settings: Settings, port: int, share: bool) -> Measured:
+    """The busy program's own calls. Priorities keep the leader in place, or it would hand over."""
+    seconds = settings.pick(4.0, 0.2)
+    with settings.cluster(share=share, pinned=True) as cluster:
+        for place, threads in product(settings.pick(("leader", "follower"), ("leader",)), settings.pick((1, 4), (1,))):
+            client = cluster.at(place)
+            with computing(client, threads):
+                for rate in settings.pick((5, None), (None,)):
+                    # The times scatter more beside several threads, so take more samples.
+                    pace = {"per_second": rate, "seconds": seconds * (2 if threads > 1 else 1)}
+                    trip = client.call("round_trips", port=port, **pace)["p50 ms"]
+                    write, read = (client.call("paced", kind=kind, **pace) for kind in ("write", "read"))
+                    case = {"at": place, "computing threads": threads, "calls a second": rate or "back to back"}
+                    figures = {"round trip ms": trip, "write ms": write["p50 ms"], "read ms": read["p50 ms"]}
+                    figures |= {
+                        "write / round trip": write["p50 ms"] / trip,
+                        "read / round trip": read["p50 ms"] / trip,
+                    }
+                    yield Row("replidict, share=True" if share else "replidict", case, figures)
+
+
+def cost(settings: Settings) -> Measured:
+    """How much of their throughput the computing threads lose to 100 writes a second, in alternating turns."""
+    with settings.cluster(pinned=True) as cluster:
+        client, seconds = cluster.at("leader"), settings.pick(1.5, 0.2)
+        for threads in settings.pick((1, 4), (1,)):
+            quiet = writing = writes = 0.0
+            with computing(client, threads):
+                for _ in range(turns := settings.pick(4, 1)):
+                    quiet += client.call("loops_per_second", seconds=seconds, undisturbed=True)
+                    paced = client.submit("paced", kind="write", per_second=100, seconds=seconds)
+                    writing += client.call("loops_per_second", seconds=seconds)
+                    writes += paced.result()["per s"] / turns
+            figures = {"writes per s": writes, "throughput lost %": (1 - writing / quiet) * 100}
+            yield Row("replidict", {"computing threads": threads}, figures)
+
+
+def other_members(settings: Settings) -> Measured:
+    """Writes on an idle follower, before the leader's program gets busy and ten seconds afterwards."""
+    for threads in settings.pick((1, 4), (1,)):
+        with settings.cluster() as cluster:
+            leader, follower, seconds = cluster.leader(), cluster.at("follower"), settings.pick(3.0, 0.2)
+            before = latency(follower.call("writes", threads=1, seconds=seconds))["p50 ms"]
+            with computing(leader.client, threads):
+                follower.call("paced", kind="write", per_second=5, seconds=settings.pick(10.0 - WARM_UP, 0.2))
+                after = latency(follower.call("writes", threads=1, seconds=seconds))["p50 ms"]
+                moved = cluster.leader() is not leader
+        figures = {"before ms": before, "after 10 s ms": after, "after / before": after / before}
+        yield Row("replidict", {"threads computing on the leader": threads}, figures)
+        yield Note(f"beside {threads} computing threads, the leader {'handed over' if moved else 'stayed'}")
+
+
+def measure(settings: Settings) -> Measured:
+    with echo_server() as port:
+        for share in settings.pick((False, True), (False,)):
+            yield from own_calls(settings, port, share)
+    yield from cost(settings)
+    yield from other_members(settings)
+
+
+BENCHMARK = Benchmark("busy", "Beside threads that compute: median times", measure)
