@@ -147,8 +147,9 @@ class EncodingError(ReplidictError, TypeError):
 
 
 class DecodingError(EncodingError):
-    """A stored value can't be decoded on this machine. Time zone data may be missing, the value may have been
-    written with a different `codec=`, or the codec may have a bug.
+    """A stored value can't be decoded on this machine.
+
+    It may have been written with a different `codec=`, the codec may have a bug, or time zone data may be missing.
 
     Nothing was changed, unless the error message says that the value was removed. Fix the machine or the codec, or
     decode `data` on another machine.

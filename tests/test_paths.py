@@ -3,11 +3,16 @@
 import os
 from pathlib import Path
 
+import click
 import pytest
 
 from replidict import TLS, ReplicatedDict
+from replidict.command.main import main
+from replidict.command.options import PATH
+from replidict.contrib.opened import completed
 from replidict.paths import expand_home
-from tests.support.clusters import QUICK
+from tests.support.clusters import QUICK, free_addresses
+from tests.support.command import out
 
 
 @pytest.fixture
@@ -32,7 +37,24 @@ def test_the_api(home, share):
     ReplicatedDict.restore("~/backup", "~/restored")
     assert sorted(os.listdir(home)) == ["app", "backup", "restored"]
     assert TLS(cert="~/cert", key="~/key", ca=Path("~/ca")).ca == str(home / "ca")
+    assert completed("~/app", {})["path"] == str(home.resolve() / "app")  # as adapters open it
     assert not os.listdir()
+
+
+def test_the_command(home):
+    """The command expands `~` itself, in every parameter that is a path."""
+    (address,) = free_addresses(1)
+    (home / "secret").write_text("known to no other user")
+    (home / "settings.json").write_text('{"k": 1}')
+    with ReplicatedDict(home / "app", address=address, secret="known to no other user", options=QUICK) as d:
+        out(address, "import", "~/settings.json", "--secret-file=~/secret")
+        out(address, "backup", "~/backup", REPLIDICT_SECRET_FILE="~/secret")
+        assert d["k"] == 1
+    out(address, "restore", "~/backup", "~/restored")
+    out(address, "inspect", "~/restored")
+    assert not os.listdir()
+    types = {type(each.type) for command in main.commands.values() for each in command.params}
+    assert {each for each in types if issubclass(each, click.Path | click.File)} == {type(PATH)}
 
 
 def test_a_node_in_a_folder_named_tilde_is_still_used(home, caplog):

@@ -17,7 +17,7 @@ from replidict.command.formats.json_files import duplicate_key
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.input_limits import check_size, encode_within, long_ints
 from replidict.command.literals import utf8
-from replidict.command.options import as_json_option, reaching, unknown_if_interrupted
+from replidict.command.options import INPUT_FILE, as_json_option, reaching, unknown_if_interrupted
 from replidict.command.output import (
     Failure,
     counted,
@@ -106,7 +106,7 @@ def _encoded(entry: FileEntry, prefix: str, limits: msg.LimitsAnswer) -> tuple[b
 
 
 @click.command("import")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.argument("file", type=INPUT_FILE)
 @click.option("--prefix", type=utf8, default="", metavar="P", help="Add this prefix to each key.")
 @click.option(
     "--format", "file_format", type=click.Choice(FORMATS), metavar="NAME",

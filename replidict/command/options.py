@@ -17,25 +17,35 @@ from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
 from replidict.command.output import Failure, require_stdout
-from replidict.errors import OutcomeUnknown, ReplidictError
+from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError
+from replidict.paths import expand_home
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
-from replidict.security import TLS, Security, is_loopback, member_of, security_for, split_address
+from replidict.security import TLS, Security, byte_order_mark_in, is_loopback, member_of, security_for, split_address
 from replidict.threads import clock
 
 
 class _Path(click.Path):
-    """The path of a file or directory. Rejects an empty path, which would mean the current directory."""
+    """The path of a file or directory. Rejects an empty path, which would mean the current directory. Expands `~`,
+    which a shell leaves alone in `--data=~/app`, and which no shell sees in a service's configuration."""
 
     @override
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not value:
             self.fail("the path is empty: it may be a shell variable that is not set", param, ctx)
-        return super().convert(value, param, ctx)
+        try:
+            expanded = expand_home(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        # A `Path` would turn `./-` into `-`, which means standard input.
+        return super().convert(os.fspath(expanded) if "~" in str(value) else value, param, ctx)
 
+
+INPUT_FILE = _Path(exists=True, dir_okay=False, allow_dash=True)
+"""The type of an argument that is an existing file, or `-` for standard input."""
 
 PATH = _Path(path_type=Path)
-"""The type of every option and argument that is a path."""
+"""The type of every other option and argument that is a path."""
 
 
 def hint_without_leader(client: Client, what: str) -> None:
@@ -84,7 +94,12 @@ def protected(command: Callable[..., None]) -> Callable[..., None]:
         **rest: Any,
     ) -> None:
         tls, secret = _tls(cert, cert_key, ca, names), _secret(secret_file)
-        command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
+        try:
+            command(protection=Protection(tls=tls, secret=secret, insecure=insecure), **rest)
+        except SecurityError as error:
+            if secret is not None and (problem := byte_order_mark_in(secret)) is not None:
+                raise SecurityError(f"{error}. The likely cause: {problem}") from error
+            raise
 
     return wrapped
 

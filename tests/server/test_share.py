@@ -227,6 +227,7 @@ def test_the_copy_is_the_state(tmp_path: Path) -> None:
         host.update({("k", key): [key] for key in range(100)})
         del early["k", 7]
         with opened(path) as late:
+            late.barrier()  # the copy is loaded on first use
             nodes: list[LocalNode] = [d._host.node for d in (host, early, late)]
             wait_until(lambda: len({node.machine.applied_index for node in nodes}) == 1, "all have applied the same")
             assert len({node.call_and_wait(partial(_digest, node)) for node in nodes}) == 1
