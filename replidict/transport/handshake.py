@@ -250,6 +250,8 @@ class WireSession:
         self._receive: Seal | None = None
         self.heard = False
         """Whether the peer has sent anything."""
+        self.incomplete = False
+        """Whether the bytes received so far end in the middle of a frame."""
         context = security.server if called is None else security.client
         self.tls = TlsPipe(context, server=called is None) if context is not None else None
         """Encrypts and decrypts in TLS mode. None in the other modes."""
@@ -293,6 +295,7 @@ class WireSession:
                         yield OPENED
                 elif (message := self._message(body)) is not None:
                     yield message
+            self.incomplete = self._reader.held > 0
         except WireError:
             self.state = SessionState.FAILED
             raise

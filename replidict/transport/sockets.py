@@ -481,7 +481,7 @@ class Traffic:
         else:
             if connection.session.output or connection.session.tls is not None:
                 self.say(connection)
-            if connection.node is None or connection.session.held:
+            if connection.node is None or connection.session.incomplete:
                 self._moved(connection)
 
     def _flush(self, connection: SocketConnection) -> None:
