@@ -93,9 +93,9 @@ UPWARD = {("api.replicated_dict", "aio.async_dict")}
 FOR_COROUTINES_TOO = {
     "Following": ["aio.queues", "api.streams"],
     "Job": ["aio.queues", "api.queues"],
-    "Leadership": ["aio.coordination", "api.coordination"],
-    "Lease": ["aio.coordination", "api.coordination"],
-    "Lock": ["aio.coordination", "api.locks"],
+    "Leadership": ["aio.leadership", "api.leadership"],
+    "Lease": ["aio.leases", "api.leases"],
+    "Lock": ["aio.locks", "api.locks"],
     "Queue": ["aio.queues", "api.queues"],
     "Stream": ["aio.queues", "api.streams"],
     "Watch": ["aio.watch", "api.watch"],
@@ -327,12 +327,28 @@ def test_all_is_complete() -> None:
 
 
 def test_init_only_names() -> None:
-    """The `__init__` modules of the package and of `aio` contain only a docstring, imports and `__all__`."""
-    for module in ("", "aio"):
-        docstring, *rest = parse(module).body
+    """The `__init__` modules of the package and of `aio` contain only a docstring, imports and `__all__`. The package
+    ends with the code that imports `aio` on first use."""
+    assert "def __getattr__" in ast.unparse(parse("").body[-1])
+    for docstring, *rest in (parse("").body[:-1], parse("aio").body):
         assert isinstance(docstring, ast.Expr)
         for node in rest:
-            assert isinstance(node, ast.ImportFrom) or ast.unparse(node).startswith("__all__ = "), ast.unparse(node)
+            text = ast.unparse(node)
+            assert isinstance(node, ast.Import | ast.ImportFrom) or text.startswith("__all__ = "), text
+
+
+def test_private_attributes_are_mostly_left_alone():
+    """`api` and `aio` seldom use a private attribute of another object. What they share belongs in `DictCore`."""
+    uses = [
+        f"{module}:{node.lineno}: {ast.unparse(node)}"
+        for module in modules()
+        if folder_of(module) in ("api", "aio")
+        for node in nodes(module, ast.Attribute)
+        if node.attr.startswith("_")
+        and not node.attr.endswith("__")
+        and ast.unparse(node.value) not in ("self", "cls", "super()")
+    ]
+    assert 0 < len(uses) <= 60, "\n".join(uses)
 
 
 def _public() -> Iterator[tuple[str, object]]:

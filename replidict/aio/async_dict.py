@@ -15,7 +15,7 @@ from collections.abc import (
     KeysView,
     Reversible,
 )
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, overload
 
@@ -397,8 +397,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     ) -> Watch[K, V]:
         """Watch the changes to some or all keys. See `ReplicatedDict.watch` for arguments and errors.
 
-        If a dict with `share=True` has not loaded its copy yet, this call waits for the copy as plain reads do, unless
-        `snapshot` is True. To keep the event loop running meanwhile, `await wait_ready()` first.
+        If this is the first use of `d.aio` on a dict with `share=True`, the call blocks like a plain read until the
+        copy is loaded, unless `snapshot` is True. To avoid that, use `replidict.aio.open` or await `wait_ready` first.
 
         Returns:
             A `Watch`: an asynchronous iterator over `Change` objects. It is also an asynchronous context manager. Use
@@ -693,8 +693,9 @@ def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Ret
 def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
     """Open a dict for use with asyncio: `async with replidict.aio.open(path, ...) as a`.
 
-    Neither opening nor closing blocks the event loop. If opening is cancelled, the dict is closed before
-    `CancelledError` is raised.
+    Neither opening nor closing blocks the event loop. With `share=True`, opening also waits until this process has
+    loaded its copy, for at most `timeout`. If opening is cancelled, the dict is closed before `CancelledError` is
+    raised.
 
     Args:
         args: The directory, as for `ReplicatedDict`.
@@ -749,7 +750,11 @@ async def _opened(make: Callable[[], ReplicatedDict[Any, Any]]) -> AsyncIterator
     opened: list[ReplicatedDict[Any, Any]] = []
     try:
         await in_thread(lambda: opened.append(make()))
-        yield opened[0].aio
+        a = opened[0].aio
+        # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
+        with suppress(ReplidictError):
+            await a._driver.run(Waiter.until_loaded, a._core.timeout)
+        yield a
     finally:
         for d in opened:  # also closes the dict if opening it was cancelled
             await in_thread(d.close)

@@ -7,7 +7,7 @@ import pickle
 
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import ReplicatedDict, aio
 from tests.support.aio import in_a_loop
 from tests.support.clusters import alone
 
@@ -50,6 +50,14 @@ async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call):
         assert not d._core.node.copied
         monkeypatch.setattr(d._core.node, "wait", blocked)
         await CALLS[call](d.aio)
+
+
+@in_a_loop
+async def test_opening_loads_the_copy(tmp_path):
+    """After `aio.attach`, even plain reads and `watch`, which are not coroutines, have nothing to wait for."""
+    with alone(tmp_path / "d", "attached", timeout=60):
+        async with aio.attach(tmp_path / "d", timeout=60) as a:
+            assert a._core.node.copied
 
 
 def test_wait_ready_without_time_returns_false(tmp_path):
