@@ -151,7 +151,8 @@ class DictCore(Generic[K, V]):
         self, linearizable: bool, max_staleness: float | None, timeout: float | None
     ) -> Callable[[Waiter], Steps[None]] | None:
         """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
-        seconds, node = self.seconds(timeout), self.node  # validate the timeout even if nothing has to wait
+        node = self.node
+        seconds = self.timeout if timeout is None else self.seconds(timeout)  # validated even if nothing has to wait
         if linearizable:
             is_fresh = is_current(node)
         else:

@@ -73,6 +73,7 @@ from replidict.node.arguments import (
 from replidict.node.backups import Backup
 from replidict.node.key_ranges import with_deadline
 from replidict.node.keyspace import warn_of_pattern
+from replidict.node.operations import PLAIN
 from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.options import NO_NETWORK, Options
 from replidict.paths import expand_home
@@ -546,9 +547,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.set("session/7", {"user": "alice"}, ttl=60)
             2
         """
-        core = self._core
-        prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
-        return core.run(Waiter.write, prepared, core.seconds(timeout))  # type: ignore[return-value]
+        core, modifiers, seconds = self._core, PLAIN, self._core.timeout
+        if not (ttl is None and lease is None and fence is None and timeout is None):  # most calls skip this
+            modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core)), core.seconds(timeout)
+        waiter = ThreadWaiter(core.node)
+        return waiter.run(waiter.write(core.operations.put(key, value, modifiers), seconds))  # type: ignore[arg-type]
 
     def submit(
         self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None, fence: Held | None = None
