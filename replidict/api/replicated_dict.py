@@ -551,7 +551,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if not (ttl is None and lease is None and fence is None and timeout is None):  # most calls skip this
             modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core)), core.seconds(timeout)
         waiter = ThreadWaiter(core.node)
-        return waiter.run(waiter.write(core.operations.put(key, value, modifiers), seconds))  # type: ignore[arg-type]
+        return waiter.run(waiter.write(core.operations.put(key, value, modifiers), seconds))  # type: ignore[return-value]
 
     def submit(
         self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None, fence: Held | None = None
