@@ -97,6 +97,8 @@ def argument_of(name: str, value: Any) -> Any:
             return [each for each in value.split(",") if each]
         if name == "timeout":
             return float(value)
+        if name == "leader_priority":
+            return int(value)
         if name in ("voter", "insecure", "share", "linearizable"):
             return {"true": True, "false": False}.get(value.lower(), value)
     return value
