@@ -58,11 +58,6 @@ class Deadlines:
             heapq.heappop(heap)
         return heap[0][0] if heap else None
 
-    def lower_bound(self) -> int:
-        """Return a time before which there is no deadline. Thread-safe."""
-        first = self._heap[:1]
-        return first[0][0] if first else LATEST
-
     def due(self, milliseconds: int) -> Iterator[tuple[int, int]]:
         """Yield the deadlines up to this time in order, each with its object's number. Nothing may change meanwhile."""
         heap = self._heap
@@ -99,7 +94,9 @@ class ClusterClock:
     @property
     def none_before(self) -> int:
         """A lower bound for the earliest deadline. Thread-safe."""
-        return min(self.keys.lower_bound(), self.leases.lower_bound(), self.jobs.lower_bound())
+        # Every linearizable read calls this. Slicing is atomic, unlike checking a heap's length and then indexing it.
+        firsts = self.keys._heap[:1] + self.leases._heap[:1] + self.jobs._heap[:1]
+        return min(firsts)[0] if firsts else LATEST
 
     def is_due(self, milliseconds: int) -> bool:
         """Whether there is a deadline at or before this time."""
