@@ -15,7 +15,6 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -264,9 +263,11 @@ class StateMachine(KeyMap):
         coordination, results = self.coordination, []
         expiring = len(coordination.leases.expiring)
         for operation in operations:
-            with suppress(Malformed):  # the operation will be refused
-                items = map(self.items.get, places(operation.named_keys()))
-                coordination.expire_overdue(item.position for item in items if item is not None)
+            try:
+                keys = places(operation.named_keys())
+            except Malformed:
+                keys = []  # the operation will be refused
+            coordination.expire_overdue(self.items[key].position for key in keys if key in self.items)
             results.append(self._perform(operation))
         # Remove as many overdue keys as the batch has added, so that no writer can make the backlog grow for ever.
         added = max(len(coordination.leases.expiring) - expiring, 0)

@@ -35,7 +35,7 @@ RUNS = 4
 """For how many runs the lease ids are remembered. A run may end before it has ended the leases of the previous one."""
 
 
-class _Run(msgspec.Struct):
+class _RunRecord(msgspec.Struct):
     boot_id: str
     node: tuple[str, str]
     """The ids of the cluster and of the node."""
@@ -58,7 +58,8 @@ class LastRun:
         self._path, self._clock = directory / NAME, clock
         self._known_boot = boot_id is not None
         self._create = os.O_CREAT  # only for the first write, so that an emptied directory stays empty
-        self._run = run = _Run(boot_id or "", (store.identity.cluster_id, store.identity.node_id), _inode(directory))
+        node = store.identity.cluster_id, store.identity.node_id
+        self._run = run = _RunRecord(boot_id or "", node, _inode(directory))
         last = self._read() if self._known_boot else None
         if last is not None and self._counts(last):
             if self._covers(last, store):
@@ -68,11 +69,11 @@ class LastRun:
         self.dead_leases = [range(*each) for each in run.leases]
         """The ranges of lease ids that belong to earlier processes of this node (rule 4)."""
 
-    def _counts(self, last: _Run) -> bool:
+    def _counts(self, last: _RunRecord) -> bool:
         return (last.boot_id, last.node) == (self._run.boot_id, self._run.node) and last.written_at <= self._clock()
 
     @staticmethod
-    def _covers(last: _Run, store: Store) -> bool:
+    def _covers(last: _RunRecord, store: Store) -> bool:
         """Whether the recorded offset is valid for all entries in the log (rule 2)."""
         return store.log.last_term <= last.term <= store.term
 
@@ -94,11 +95,11 @@ class LastRun:
         self._run.leases = [*self._run.leases, (ids.start, ids.stop)][-RUNS:]
         self._write()
 
-    def _read(self) -> _Run | None:
+    def _read(self) -> _RunRecord | None:
         with suppress(OSError, msgspec.DecodeError), self._path.open("rb") as file:
             checksum, data = file.read(4), file.read(SIZE)
             if checksum == zlib.crc32(data).to_bytes(4):
-                return msgspec.json.decode(data, type=_Run)
+                return msgspec.json.decode(data, type=_RunRecord)
         return None
 
     def _write(self) -> None:
