@@ -7,10 +7,11 @@ import sys
 import threading
 import time
 from functools import partialmethod
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 
 from replidict.fork_hooks import in_forked_child, leave_signals_to_others
+from replidict.pauses import SLEEP, awake, sleeping, stop_observing
 from replidict.threads import OWN_THREADS, Latch, await_exit, own_thread_name
 
 # -- logging thread ---------------------------------------------------------------------------------------------------
@@ -100,7 +101,7 @@ class LogWriter:
     def _run(self) -> None:
         leave_signals_to_others()
         try:
-            while (line := self.lines.get()) is not None:
+            while (line := self._next_line()) is not None:
                 try:
                     _write(line)
                     if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
@@ -110,7 +111,19 @@ class LogWriter:
                     sys.excepthook(*sys.exc_info())
                 del line  # otherwise this variable would keep the arguments alive until the next line arrives
         finally:
+            stop_observing()
             self._over.set()
+
+    def _next_line(self) -> _Line | None:
+        """Wait for the next line. This thread has nothing else to do meanwhile, so it looks out for pauses."""
+        while True:
+            sleeping()
+            try:
+                return self.lines.get(timeout=SLEEP)
+            except Empty:
+                continue
+            finally:
+                awake()
 
 
 _writers: list[LogWriter] = []

@@ -11,6 +11,7 @@ from replidict.node.calls import rounded
 from replidict.node.leases import HeldLease
 from replidict.node.proposals import result_of
 from replidict.node.waiting import Pending, Steps, Waiter, run
+from replidict.pauses import blame_pause
 from replidict.threads import in_node_thread
 
 
@@ -124,6 +125,8 @@ def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease
     held, write = node.leases.ask(ttl, answer.finish)
     try:
         if not (yield from answer.wait(seconds)):
+            if pause := blame_pause(seconds, "timeout="):
+                raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {pause}")
             raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
         result_of(write)
     except BaseException:

@@ -16,14 +16,20 @@ from replidict.errors import (
     brief,
     waits_for_itself,
 )
+from replidict.logging_thread import Logger
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import rounded
+from replidict.node.calls import rounded, why_unanswered
 from replidict.node.local_node import LocalNode
 from replidict.node.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
 from replidict.node.proposals import result_of
 from replidict.node.waiting import Pending, Steps, Waiter
 from replidict.threads import in_node_thread
+
+logger = Logger(__name__)
+
+ANSWER_TIME = 1.0
+"""A cluster that has a leader may need this many seconds to answer a request, without anything being wrong."""
 
 # -- held lock --------------------------------------------------------------------------------------------------------
 #
@@ -176,7 +182,7 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     if write is None or in_node_thread():
         return
     if not (yield from applied.wait(seconds)):
-        locks.log_unreleased(request)
+        locks.log_unreleased(request, seconds)
         return
     try:
         was_held = result_of(write)
@@ -184,7 +190,8 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
         # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return
     if was_held is not True and not any(each.result is True for each in request.releases):
-        raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held")
+        loss = waiter.node.leases.recent_loss()
+        raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held{loss}")
 
 
 def withdraw(held: Held) -> None:
@@ -198,10 +205,16 @@ def withdraw(held: Held) -> None:
 
 
 def acquire(
-    waiter: Waiter, core: DictCore[Any, Any] | None, spec: LockSpec | JobSpec, seconds: float | None, wait: bool = True
+    waiter: Waiter,
+    core: DictCore[Any, Any] | None,
+    spec: LockSpec | JobSpec,
+    seconds: float | None,
+    wait: bool = True,
+    warn: bool = False,
 ) -> Steps[Held | None]:
     """Request a lock or a job, and wait until it is granted, for at most `seconds` (None: no limit). If `wait` is
-    False, the request is refused unless it can be granted at once. `core` is kept open while the lock is held.
+    False, the request is refused unless it can be granted at once. `core` is kept open while the lock is held. With
+    `warn`, a request that the cluster does not answer is logged, because the caller can't tell that from a refusal.
 
     Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
     error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
@@ -214,6 +227,8 @@ def acquire(
     deadline = None if seconds is None else node.clock() + seconds
     while True:
         request = node.locks.request(spec, waiter.wake)
+        if core is None:
+            request.internal = True
         try:
             node.locks.ask(request, spec, wait)
             while (state := request.state) is ASKED or state is WAITING:
@@ -223,6 +238,8 @@ def acquire(
                 return Held(node, request, core)
             if state is not OVER:
                 node.locks.withdraw(request)
+                if warn and state is ASKED and seconds is not None:
+                    _log_unanswered(node, spec.name, seconds, wait)
                 return None
             if request.error is not None:
                 raise request.error
@@ -230,6 +247,17 @@ def acquire(
         except BaseException:
             node.locks.withdraw(request)
             raise
+
+
+def _log_unanswered(node: LocalNode, name: str, seconds: float, wait: bool) -> None:
+    """Log that `acquire` returns False without knowing whether the lock is held, unless its timeout was just short."""
+    if not wait or seconds >= ANSWER_TIME or node.status().leader is None:
+        logger.warning(
+            "the lock %r was not acquired, although it may be free: there was no answer within %s s, because %s",
+            name,
+            rounded(seconds),
+            why_unanswered(node, seconds),
+        )
 
 
 def check_flag(value: object, name: str) -> None:
@@ -269,7 +297,7 @@ def not_obtained(node: LocalNode, name: str, seconds: float) -> LockTimeout:
     if held and node.status().leader is not None:  # without a leader, this information may be outdated
         why = f"it is held by {held}. Try again, or wait longer with acquire(timeout=...)"
     else:
-        why = f"no majority of the cluster could be reached in time. Check {node.needed}"
+        why = why_unanswered(node, seconds)
     return LockTimeout(f"the lock {name!r} was not obtained within {rounded(seconds)} s: {why}")
 
 
@@ -314,15 +342,15 @@ class BaseLock(Unpicklable):
         """
         return len(self._core.node.lock_infos(self.name)) >= max(self._spec.permits, 1)
 
-    def _acquire(self, waiter: Waiter, blocking: bool, timeout: float | None) -> Steps[Held | None]:
+    def _acquire(self, waiter: Waiter, blocking: bool, timeout: float | None, warn: bool = True) -> Steps[Held | None]:
         wait, seconds = waiting_for(blocking, timeout, self._core.timeout)
-        held = yield from acquire(waiter, self._core, self._spec, seconds, wait)
+        held = yield from acquire(waiter, self._core, self._spec, seconds, wait, warn)
         if held is not None:
             self._permits.add(self._owner(), held)
         return held
 
     def _enter(self, waiter: Waiter) -> Steps[Held]:
-        held = yield from self._acquire(waiter, True, self._core.timeout)
+        held = yield from self._acquire(waiter, True, self._core.timeout, warn=False)
         if held is None:
             raise not_obtained(self._core.node, self.name, self._core.timeout)
         return held

@@ -13,7 +13,7 @@ from replidict.api.transaction import Transaction, TransactionState
 from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
 from replidict.machine import commands as cmd
 from replidict.node.arguments import seconds_of, text_of, ttl_of
-from replidict.node.calls import Prepared, rounded
+from replidict.node.calls import Prepared, rounded, why_unanswered
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.locks import JobRequest, JobSpec
@@ -155,7 +155,8 @@ class BaseJob(Unpicklable, Generic[V]):
     def _check_ended(self, how: str) -> None:
         ended = self._ended or self._sent
         if ended != how:
-            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now") from None
+            loss = self._core.node.leases.recent_loss() if ended == LOST else ""
+            raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now{loss}") from None
 
     def __repr__(self) -> str:
         state = ", lost" if self.lost.is_set() else "" if self._open else ", over"
@@ -377,6 +378,5 @@ def nothing_taken(node: LocalNode, prefix: str, seconds: float | None) -> Except
     if node.status().leader is not None or not seconds:
         return Empty()
     return NotCommitted(
-        f"no job of {prefix!r} was taken within {rounded(seconds)} s, since no majority of the cluster could be "
-        f"reached: check {node.needed}"
+        f"no job of {prefix!r} was taken within {rounded(seconds)} s, since {why_unanswered(node, seconds)}"
     )

@@ -12,7 +12,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.outcomes import Item
 from replidict.machine.queues import key_of, number_in
 from replidict.node.arguments import number_of, text_of
-from replidict.node.calls import Prepared
+from replidict.node.calls import Prepared, why_unanswered
 from replidict.node.key_ranges import pairs_in_order
 from replidict.node.local_node import LocalNode
 from replidict.node.waiting import Steps, ThreadWaiter, Waiter
@@ -45,7 +45,7 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
     try:
         yield from waiter.write(adopt, seconds)
     except OutcomeUnknown:
-        raise NotCommitted(f"no majority answered in time, so nothing was done: check {node.needed}") from None
+        raise NotCommitted(f"nothing was done, because {why_unanswered(node, seconds)}") from None
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------

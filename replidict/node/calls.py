@@ -12,6 +12,7 @@ from replidict.machine.codec import encode_key
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write
 from replidict.node.reads import Read
+from replidict.pauses import blame_pause
 
 
 class Prepared(msgspec.Struct, frozen=True, gc=False):
@@ -55,10 +56,18 @@ def is_recent(node: LocalNode, max_staleness: float) -> bool:
     return node.engine.clock() - node.engine.read_index.fresh_as_of <= max_staleness
 
 
+def why_unanswered(node: LocalNode, seconds: float) -> str:
+    """Explain why a request has had no answer within `seconds`, and what to do about it."""
+    pause = blame_pause(seconds, "timeout=")
+    return pause or f"no majority of the cluster could be reached in time. Check {node.needed}"
+
+
 def not_current(node: LocalNode, seconds: float) -> ReadTimeout:
     """Return the error for a read that was not confirmed by a majority in time."""
     if not seconds:  # for instance, because `transact` has spent its whole timeout on retries
         return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
+    if pause := blame_pause(seconds, "timeout="):
+        return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {pause}")
     return ReadTimeout(
         f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
         f"{node.needed}, or read this node's own copy"
@@ -98,9 +107,18 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
     if node.proposals.give_up(submitted):
         if submitted.level > node.feature_level.current and node.engine.state.leader is not None:
             return NotCommitted(node.feature_level.why_not(submitted.level))
+        if pause := blame_pause(seconds, "timeout="):
+            return NotCommitted(
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {pause}"
+            )
         return NotCommitted(
             f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
             f"applied and never will be. Check {node.needed}, and see in the log of this node whether others refuse it"
+        )
+    if pause := blame_pause(seconds, "timeout="):
+        return OutcomeUnknown(
+            f"this write was sent, but not confirmed within {rounded(seconds)} s: {pause}. The write may or may not be "
+            "applied. To find out, read from the same dict with linearizable=True, before you close it"
         )
     link = "" if node.status().unreachable_leader is None else f". First check {node.needed}"
     return OutcomeUnknown(

@@ -24,7 +24,7 @@ from replidict.logging_thread import Logger, LogThrottle
 from replidict.machine import commands as cmd
 from replidict.node.calls import given_up
 from replidict.node.local_node import LocalNode
-from replidict.node.proposals import Write, result_of
+from replidict.node.proposals import Write
 from replidict.threads import Latch, OwnThread, clock, in_node_thread
 
 logger = Logger(__name__)
@@ -103,7 +103,7 @@ class _WriteFuture(Future[Any]):
             return self._outcomes["it"]
         if self._answered.is_set:
             try:
-                outcome: object = result_of(write)
+                outcome: object = self._futures.node.leases.result_of(write)
             except ReplidictError as error:
                 outcome = error
         else:

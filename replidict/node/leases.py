@@ -16,6 +16,7 @@ Rules:
    its callback and then checks whether the lease is lost. So every user is notified.
 6. A process takes its lease ids from a random range. So when a node is restarted, it recognizes the leases of its
    previous process, and ends them at once.
+7. If a lease in use expires, that is logged. If a pause of this process is the cause, the log and the errors say so.
 """
 
 from __future__ import annotations
@@ -33,13 +34,17 @@ from replidict.errors import (
     OutcomeUnknown,
     ReplidictError,
 )
+from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.coordination import PIECE
 from replidict.machine.state_machine import StateMachine
 from replidict.node.interfaces import Consensus
-from replidict.node.proposals import Proposals, Write
+from replidict.node.proposals import Proposals, Write, result_of
 from replidict.options import CLOCK_DRIFT
+from replidict.pauses import blame_pause
 from replidict.threads import Latch, SetOnce, end_daemons_quietly
+
+logger = Logger(__name__)
 
 RENEW_AFTER = 1 / 3
 """The fraction of its ttl after which a lease is renewed."""
@@ -49,6 +54,12 @@ REPEATED = (OutcomeUnknown, EncodingError)
 
 IDS = 2**24
 """The size of a process's range of lease ids. If it needs more, those leases are not recognized after a restart."""
+
+MENTION_FOR = 3600.0
+"""For how many seconds a lease that was lost to a pause is mentioned in the errors of writes that are refused."""
+
+OWNER = 0
+"""The number of the only user of a lease that the program has requested with `lease()`."""
 
 REUSE_BEFORE = 0.5
 """An idle lease can be reused until this fraction of its ttl has passed since the last renewal."""
@@ -73,6 +84,8 @@ class HeldLease:
         self.lost = SetOnce()
         self.why = ""
         """Why the lease was lost, or an empty str. This is set right before `lost`."""
+        self.expired = False
+        """Whether the lease was lost without this process having ended it."""
 
     def count_from(self, sent: float) -> None:
         """Count the ttl from the time `sent`, at which the last acknowledged renewal was sent. All of these times are
@@ -98,6 +111,7 @@ class HeldLeases:
         self._next_id = count(first).__next__
         self._dead: list[range] = []  # the ranges of the processes that are known to be dead
         self._ending: set[int] = set()  # their leases that this process has begun to end
+        self._lost_to_pause = float("-inf"), ""  # when a lease was last lost because of a pause, and the reason
         self._closing = False
         self._renewing = False
         self.due = float("inf")
@@ -120,7 +134,7 @@ class HeldLeases:
 
         If the node has stopped, raises the error that stopped it.
         """
-        lease = HeldLease(self._next_id(), ttl, users or {0: do_nothing})
+        lease = HeldLease(self._next_id(), ttl, users or {OWNER: do_nothing})
         sent = self._engine.clock()
 
         def answered() -> None:
@@ -194,7 +208,36 @@ class HeldLeases:
         if lease.why:
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {lease.why}")
         if self._engine.clock() >= lease.until:
-            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_NOT_RENEWED}")
+            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_why(lease, _NOT_RENEWED)}")
+
+    def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:
+        """Handle a lease that this process has lost against its will (rule 7). `why` is the reason, unless a pause is.
+        `revoke` is False if the log has already ended the lease."""
+        reason, has_keys = _why(lease, why), OWNER in lease.users
+        if lease.id in self._held:
+            lease.expired = True
+            if reason is not why and lease.users:
+                self._lost_to_pause = self._engine.clock(), reason
+        if self._forget(lease, reason):
+            if revoke:
+                self.end([lease.id])
+            if has_keys:  # each lock logs its own loss
+                logger.warning("the lease %d of %g s is lost, and so are its keys: %s", lease.id, lease.ttl, reason)
+
+    def result_of(self, write: Write) -> cmd.Result:
+        """Return the result of a write that is done, or raise its error. The cluster doesn't know why a lease or a lock
+        was lost, so `recent_loss` is added to such an error."""
+        try:
+            return result_of(write)
+        except LeaseLost as error:
+            raise type(error)(f"{error}{self.recent_loss()}") from None
+
+    def recent_loss(self) -> str:
+        """Return a sentence to append to an error, if a pause has recently cost this process a lease (rule 7)."""
+        self.end_overdue()  # right after a pause, the node's thread may not have noticed yet
+        at, reason = self._lost_to_pause
+        ago = self._engine.clock() - at
+        return f". This process lost a lease {ago:.0f} s ago: {reason}" if ago < MENTION_FOR else ""
 
     def remaining(self, lease: HeldLease) -> float:
         """Return how many seconds remain until the lease is lost, if it is not renewed again."""
@@ -204,7 +247,7 @@ class HeldLeases:
         """Revoke the leases that were not renewed in time."""
         for lease in list(self._held.values()):
             if lease.granted and self._engine.clock() >= lease.until:
-                self.revoke(lease, _NOT_RENEWED)
+                self.expire(lease, _NOT_RENEWED)
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node
@@ -307,7 +350,7 @@ class HeldLeases:
     def _recheck(self, number: int) -> None:
         lease = self._held.get(number)
         if lease is not None and lease.granted and not self._machine.coordination.clock.is_open(number):
-            self._forget(lease, "according to the log, it has expired or was released")
+            self.expire(lease, "according to the log, it has expired or was released", revoke=False)
 
     def recheck_all(self) -> None:
         """Recheck all leases after a snapshot has been installed."""
@@ -345,6 +388,12 @@ class HeldLeases:
 
 
 _NOT_RENEWED = "no renewal was acknowledged in time"
+
+
+def _why(lease: HeldLease, otherwise: str) -> str:
+    """Return why a lease has just been lost: a pause of this process if there was one, or else `otherwise`."""
+    pause = blame_pause(lease.ttl, "ttl=")
+    return otherwise if pause is None else f"it was not renewed, because {pause}"
 
 
 def milliseconds(seconds: float) -> int:

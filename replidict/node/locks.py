@@ -46,6 +46,7 @@ from replidict.node.interfaces import Consensus
 from replidict.node.key_ranges import PAUSES
 from replidict.node.leases import REPEATED, HeldLease, HeldLeases, do_nothing
 from replidict.node.proposals import Proposals, Write, result_of
+from replidict.pauses import blame_pause
 from replidict.status import LockInfo
 from replidict.threads import SetOnce, in_node_thread, start_program_thread
 
@@ -105,6 +106,8 @@ class LockRequest:
     lease: HeldLease
     asked: Write
     owner: _Owner | None = None
+    internal = False
+    """Whether this package has requested the lock for itself, so that losing it is of no concern to the program."""
     what = "lock"
     """What is requested, for error messages and the log."""
     taken = "it was taken away with break_lock"
@@ -258,13 +261,14 @@ class LockRequests:
         reference = _Owner(owner, self.dropped.append)
         reference.number, request.owner = request.number, reference
 
-    def log_unreleased(self, request: LockRequest) -> None:
-        """Log that a release was not applied in time."""
+    def log_unreleased(self, request: LockRequest, seconds: float) -> None:
+        """Log that a release was not applied within `seconds`."""
         logger.warning(
-            "the %s %r is not released yet, because no majority could be reached: it will be released once there is "
-            "one. If this process ends before, it stays held until its ttl is over",
+            "the %s %r is not released yet, because %s. It will be released as soon as possible. If this process ends "
+            "before, it stays held until its ttl is over",
             request.what,
             request.name,
+            blame_pause(seconds, "timeout=") or "no majority could be reached",
         )
 
     def check(self, request: LockRequest) -> None:
@@ -313,7 +317,10 @@ class LockRequests:
 
     def _lose(self, request: LockRequest, why: str) -> None:
         """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
+        was_held = request.state is HELD
         if self.forget(request, why):
+            if was_held and not request.internal and (why == request.taken or request.lease.expired):
+                logger.warning("the %s %r is lost: %s", request.what, request.name, why)
             _run_lost_callbacks(request)
             request.woken()
 
@@ -358,7 +365,7 @@ class LockRequests:
             result = result_of(write)
         except ReplidictError as error:
             if isinstance(error, LeaseLost):
-                self._leases.revoke(request.lease, "according to the log, it has ended")
+                self._leases.expire(request.lease, "according to the log, it has ended")
             elif isinstance(error, OutcomeUnknown):
                 self.withdraw(request)
             else:

@@ -30,6 +30,7 @@ from replidict.node.local_node import LocalNode
 from replidict.node.value_codec import ValueCodec
 from replidict.node.waiting import Steps, Waiter
 from replidict.options import Options
+from replidict.pauses import blame_pause
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
 #
@@ -434,7 +435,7 @@ class Operations(Generic[K, V]):
                 if not written:
                     raise
                 so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
-                raise _in_part(error, so_far) from error
+                raise _in_part(error, so_far, seconds) from error
             written += len(part)
         return results
 
@@ -493,12 +494,13 @@ def _removal(operation: cmd.Remove) -> Prepared:
     return Prepared(operation, len(operation.key))
 
 
-def _in_part(error: ReplidictError, so_far: str) -> ReplidictError:
+def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
     """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
     if isinstance(error, DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
         return type(error)(f"{error}; {so_far}")
     others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
-    why = "its time ran out, or the majority was gone. Call it again to do the rest"
+    pause = blame_pause(seconds, "timeout=")
+    why = f"{pause or 'its time ran out, or the majority was gone'}. Call it again to do the rest"
     return OutcomeUnknown(
         f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...), and "
         + (str(error) if isinstance(error, LeaseLost) else why)

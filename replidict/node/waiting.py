@@ -26,7 +26,7 @@ from replidict.machine import commands as cmd
 from replidict.node.attached_copy import AttachedCopy
 from replidict.node.calls import Prepared, given_up, is_current, not_current, submit_read
 from replidict.node.local_node import LocalNode
-from replidict.node.proposals import Write, result_of
+from replidict.node.proposals import Write
 from replidict.threads import WaitLock, in_node_thread
 
 Returned = TypeVar("Returned")
@@ -73,7 +73,7 @@ class Waiter(ABC):
             if isinstance(error, NotCommitted) or not write.answered:
                 raise error
             # The answer arrived at the last moment, so return it after all.
-        return result_of(write)
+        return node.leases.result_of(write)
 
     def read_barrier(self, seconds: float, applied: bool = False) -> Steps[None]:
         """Wait until the node's copy can be read, and includes every write that was acknowledged before the call.

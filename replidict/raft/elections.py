@@ -8,6 +8,7 @@ from collections.abc import Callable
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
+from replidict.pauses import blame_pause
 from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
@@ -86,7 +87,15 @@ class Elections:
         if (role, term, leader) != before:
             logger.debug("%s: %s of term %d, leader %s", state.address, role.value, term, leader)
         if role is not before[0]:
+            if before[0] is LEADER and (pause := self._pause()):
+                logger.warning("%s: no longer the leader of term %d: %s", state.address, before[1], pause)
             self._on_role_change()
+
+    def _pause(self) -> str | None:
+        """Describe the pause of this process that has cost it the leadership, if there was one. Replies that arrived
+        before the pause may keep a leader in office for another election timeout."""
+        timeout = self._state.options.election_timeout
+        return blame_pause(timeout, "Options(election_timeout=)", within=2 * timeout)
 
     def follow(self, peer: Peer, term: int) -> None:
         """Follow `peer`, the leader of `term`. `term` must not be lower than the current term (figure 2, candidates).
@@ -135,7 +144,9 @@ class Elections:
             since = now - state.options.election_timeout
             heard = {peer.address for peer in state.peers.values() if peer.heard_at > since}
             if not state.members.is_majority({state.address} | heard):
-                logger.warning("%s: no majority answers: no longer the leader of term %d", state.address, state.term)
+                if self._pause() is None:  # otherwise, `_become` logs the true cause
+                    text = "%s: no majority answers: no longer the leader of term %d"
+                    logger.warning(text, state.address, state.term)
                 self.step_down(state.term)
         elif now >= self._deadline:
             # If the pre-vote fails, try again soon: perhaps the others have not noticed yet that the leader is gone.

@@ -73,7 +73,7 @@ def test_every_adapter_is_in_the_reference() -> None:
     public = [
         f"replidict.contrib.{file.stem}.{name}"
         for file in (ROOT / "replidict" / "contrib").glob("*.py")
-        if file.stem != "opened"  # shared by the adapters
+        if file.stem not in ("entries", "keys", "opened")  # shared by the adapters
         for name in re.findall(r"^(?:class|def) ([A-Za-z]\w*)", file.read_text(), re.MULTILINE)
     ]
     assert len(public) > 5
