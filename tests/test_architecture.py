@@ -48,6 +48,7 @@ LAYERS = [
         "operating_system",
         "options",
         "paths",
+        "pauses",
         "security",
         "status",
         "threads",
