@@ -361,6 +361,10 @@ class Call(Generic[Returned]):
         """Whether the call has ended."""
         return self._over.is_set
 
+    def wait(self, timeout: float) -> bool:
+        """Wait until the call has ended, for `timeout` seconds at most. Returns whether it has."""
+        return self._over.wait(timeout)
+
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the exception that the function raised, or None. Raises `TimeoutError` after `timeout` seconds."""
         if not self._over.wait(timeout):

@@ -392,14 +392,19 @@ class Endpoints:
         return JSONResponse({"locks": [dataclasses.asdict(lock) for lock in locks]})
 
     async def healthz(self, request: Request) -> Response:
-        """GET /healthz: whether the node is running."""
-        if self._dict.status().role in ("stopped", "removed"):
+        """GET /healthz: whether the node is running. A read-only node passes, because a restart could lose its data."""
+        status = self._dict.status()
+        if status.role in ("stopped", "removed"):
             raise Problem("closed", "the node has stopped; its log says why")
+        if status.stuck_on is not None:
+            raise Problem("stuck", f"it has waited for its {status.stuck_on} for {status.stuck_seconds:.0f} s")
         return JSONResponse({"status": "ok"})
 
     async def readyz(self, request: Request) -> Response:
         """GET /readyz: whether there is a leader and this node has applied all writes that were acknowledged before the
         request."""
+        if self._dict.status().read_only is not None:
+            raise Problem("not-ready", "this node has lost its files, and is read-only; its log says what to do")
         if not await self._aio.wait_ready(READY_WITHIN):
             raise Problem("not-ready", f"no majority confirmed within {READY_WITHIN:g} s that this node is up to date")
         return JSONResponse({"status": "ready"})

@@ -48,6 +48,7 @@ PROBLEMS: dict[str, tuple[int, str]] = {
     "busy": (503, "The node is busy"),
     "closed": (503, "This node is not running"),
     "not-committed": (503, "The write was not done"),
+    "stuck": (503, "This node makes no progress"),
     "not-ready": (503, "This node is not up to date, or there is no leader"),
     "read-timeout": (503, "The read could not be confirmed in time"),
     "removed": (503, "This node is no longer a member of its cluster"),

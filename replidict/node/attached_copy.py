@@ -20,8 +20,9 @@ from replidict.logging_thread import Logger
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
 from replidict.machine.state_machine import StateMachine
-from replidict.node.local_node import OF_PARENT, LocalNode
+from replidict.node.local_node import LONGEST_PAUSE, OF_PARENT, LocalNode
 from replidict.node.locks import holder_at
+from replidict.node.watchdog import Stuck, stuck_after
 from replidict.options import Options
 from replidict.protocol import attach_messages as msg
 from replidict.status import Status
@@ -115,6 +116,11 @@ class HostConnection:
             return True
         room = self.standing.status.room_bytes if self.alone else None
         return not self.standing.disk_full and (room is None or size <= room)
+
+    @property
+    def frees_room(self) -> bool:
+        """Whether the node is still deleting the rows of removed keys, according to its last report."""
+        return self.standing is not None and self.standing.frees_room
 
     @property
     def alone(self) -> bool:
@@ -271,6 +277,7 @@ class AttachedCopy(LocalNode):
         self.feature_level = self.cluster_clock = ReportedCluster(machine, host)
         super().__init__(machine, host, self.feature_level, self._options, wake)
         self._seek_at = self._failed_at = -inf
+        self._silence, self._stepped_at = 0.0, clock()  # for how long this copy has run without a message
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []
         self.withhold_copy()  # rule 4
@@ -344,25 +351,28 @@ class AttachedCopy(LocalNode):
                 "waiting": machine.coordination.locks.waiters,
                 "expired": machine.coordination.expired,
             }
-        return replace(
+        status = replace(
             standing.status,
             sharing=standing.status.sharing or "attached",
             attached=tuple(pid for pid in standing.status.attached if pid != os.getpid()),
             **changed,
         )
+        return self._with_faults(status)
 
     # -- the copy's thread --------------------------------------------------------------------------------------------
 
     @override
     def step(self) -> None:
         self._keep_connected()
+        self._watch_silence()
         self.step_end.stepping = get_ident()
         try:
             self._answer_calls()
-            self.locks.step()
-            self.leases.step()
-            self.proposals.step()
-            self.reads.step()
+            if self.read_only is None:
+                self.locks.step()
+                self.leases.step()
+                self.proposals.step()
+                self.reads.step()
             standing, machine = self.engine.standing, self.machine
             self.reads.ahead = (
                 standing is not None
@@ -379,6 +389,8 @@ class AttachedCopy(LocalNode):
 
     @override
     def idle_until(self) -> float:
+        if self.read_only is not None:
+            return -inf if self._calls else inf
         if self.proposals.waiting or self.reads.waiting or self.leases.changed or self._calls:
             return -inf
         connection = self.engine.connection
@@ -402,6 +414,24 @@ class AttachedCopy(LocalNode):
                 self._state, self._rows = None, []
                 host.connected(UnixConnection(sock, host.poller, self._on_message), self._hello())
 
+    def _watch_silence(self) -> None:
+        """Report a node that has stopped sending its status. If it is stuck, it can't report that itself."""
+        now, address = clock(), self.engine.address
+        # A longer time since the last step means that this process was paused.
+        self._silence += min(now - self._stepped_at, LONGEST_PAUSE)
+        self._stepped_at = now
+        if not self.engine.accepted:
+            self._silence = 0.0
+        stuck = Stuck("process", self._silence) if self._silence >= stuck_after(self._options) else None
+        if stuck is not None and self.stuck is None:
+            logger.error(
+                "%s: the process that runs the node has been silent for %.0f s, so nothing can be written: check "
+                "whether it is paused, and whether its disk responds", address, stuck.seconds,
+            )  # fmt: skip
+        elif stuck is None and self.stuck is not None and self.engine.accepted:
+            logger.warning("%s: the process that runs the node answers again", address)
+        self.stuck = stuck
+
     def _hello(self) -> msg.Attach:
         if not self.copied:
             return msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=True)
@@ -415,6 +445,7 @@ class AttachedCopy(LocalNode):
             message = msg.decode_from_host(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"can't decode a message of the node process: {error}") from error
+        self._silence = 0.0
         match message:
             case msg.Entries(first, commands):
                 self._apply(first, commands)
@@ -422,6 +453,8 @@ class AttachedCopy(LocalNode):
                 self.engine.on_status(message)
                 self._report()
                 self.proposals.waiting = True  # the route may have changed
+                if message.status.read_only is not None and self.read_only is None:
+                    self.become_read_only(message.status.read_only)
             case msg.StateHeader():
                 self._state, self._rows = message, []
             case msg.Rows(rows, last):
@@ -482,6 +515,7 @@ class AttachedCopy(LocalNode):
 
     @override
     def stop(self, failure: ReplidictError) -> None:
+        self.stuck = None
         self.fail_calls(failure)
         self.step_end.stepping = get_ident()
         self._refuse_calls(failure)

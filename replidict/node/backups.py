@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 import sqlite3
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -23,7 +24,8 @@ from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.logging_thread import Logger
 from replidict.node.raft_node import RaftNode
 from replidict.storage import schema, snapshot
-from replidict.storage.directory import FAILURES, is_damage, missing_file, new_file, remove, sync, sync_name, used_bytes
+from replidict.storage.directory import FAILURES, is_damage, new_file, remove, sync, sync_name, used_bytes
+from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import LookUp, Snapshot
 from replidict.threads import OWN_THREADS, Latch, OwnThread, clock
 
@@ -40,6 +42,8 @@ from replidict.threads import OWN_THREADS, Latch, OwnThread, clock
 # 3. A backup is written under a temporary name, synced, and checked row by row. Only then does it get its final name.
 # 4. If a backup can't be written, the node continues. A backup on the node's own disk leaves free space for the node.
 #    Only damage to the node's own file stops the node.
+# 5. If the node's files were lost, no second connection can open them. The node's thread then copies the database
+#    through its own connection, and the backup is made from that copy.
 
 
 ROOM = 16 * 1024 * 1024
@@ -109,29 +113,64 @@ class Backups:
         file's final path. `wanted` is called regularly, and can abort the backup by raising an exception.
         """
         node = self._node
-        node.call_and_wait(node.store.flush)
-        if missing := missing_file(self._directory):
-            raise not_made(target, missing)
+        self._prepare()
         identity = node.store.identity
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         origin = schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)
         try:
             look_up = self._look_up_for(temporary, wanted)
-            with self._reading():
-                snapshot.copy(node.store.uri, temporary, origin, look_up=look_up)
+            with self._source(temporary) as source, self._reading():
+                snapshot.copy(source, temporary, origin, look_up=look_up)
             sync(temporary)
             return snapshot.check(temporary, look_up)
         except (StorageError, *FAILURES) as error:
             self._check_open()
-            if isinstance(error, StorageError) or is_damage(error):
+            if not self.files_lost and (isinstance(error, StorageError) or is_damage(error)):
                 self._end_if_damaged()
             raise not_made(target, error) from error
+
+    @property
+    def files_lost(self) -> bool:
+        """Whether the node's directory must no longer be used (rule 5)."""
+        return self._node.read_only is not None
+
+    def scratch_directory(self) -> Path:
+        """Return a directory for a backup that is only sent to a client: the node's own, unless that was lost."""
+        self._prepare()
+        return Path(tempfile.gettempdir()) if self.files_lost else self._directory
+
+    def _prepare(self) -> None:
+        """Have the node bring its state table up to date (rule 1), or notice that its files are lost."""
+        node = self._node
+
+        def update() -> None:
+            if node.read_only is None:
+                node.store.check_files()
+                node.store.write_changes()
+
+        try:
+            node.call_and_wait(update)
+        except FilesLostError:
+            node.call_and_wait(update)  # by the time this runs, the node is read-only
+
+    @contextmanager
+    def _source(self, temporary: Path) -> Iterator[str]:
+        """Yield a URI from which the node's state can be read (rule 5)."""
+        store = self._node.store
+        if not self.files_lost:
+            yield store.uri
+            return
+        copy = temporary.with_name(f"{temporary.name}.source")
+        try:
+            yield self._node.call_and_wait(partial(store.copy_to, copy))
+        finally:
+            remove(copy)
 
     def _look_up_for(self, temporary: Path, wanted: LookUp) -> LookUp:
         """Return a function that must be called regularly while a backup is written. It syncs the file and calls
         `wanted`, and raises an exception if the node stops or its disk fills up."""
         directory = temporary.parent
-        on_own_disk = directory.stat().st_dev == self._directory.stat().st_dev
+        on_own_disk = not self.files_lost and directory.stat().st_dev == self._directory.stat().st_dev
         synced = 0
         if on_own_disk:
             with self._reading(), closing(sqlite3.connect(self._node.store.uri, uri=True)) as db:
@@ -254,7 +293,7 @@ class Automatic(OwnThread):
 
     def _make_due(self) -> None:
         while not self._stopping.wait(POLL_INTERVAL * (1 + random.random())):
-            if clock() >= self._not_before and self._due():
+            if clock() >= self._not_before and not self._backups.files_lost and self._due():
                 self._take()
 
     def _kept(self) -> list[tuple[int, Path]]:

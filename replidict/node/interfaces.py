@@ -23,6 +23,10 @@ class LeaderRoute(Protocol):
         """Whether the cluster can store `size` more bytes of values, as far as this node knows."""
 
     @property
+    def frees_room(self) -> bool:
+        """Whether the node is still deleting the rows of removed keys, which will make room on its disk."""
+
+    @property
     def alone(self) -> bool:
         """Whether the node has no peers."""
 

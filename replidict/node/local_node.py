@@ -7,7 +7,8 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from threading import get_ident
 from typing import Any, TypeVar
@@ -35,9 +36,11 @@ from replidict.node.proposals import Proposals
 from replidict.node.reads import Reads
 from replidict.node.statistics import Statistics
 from replidict.node.watch_history import History
+from replidict.node.watchdog import Sample, Stuck, sampler
 from replidict.operating_system import PipeEnd, pipe
 from replidict.options import Options
 from replidict.status import LockInfo, Status
+from replidict.storage.lost_files import FilesLostError
 from replidict.threads import OWN_THREADS, Call, OwnThread, WaitLock, acquire, clock, in_node_thread, node_thread
 
 # -- postponed wakeups ------------------------------------------------------------------------------------------------
@@ -82,6 +85,9 @@ class StepEnd:
 
 OF_PARENT = "it belongs to the process that this one was forked from"
 
+STUCK_POLL = 0.25
+"""How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
+
 Returned = TypeVar("Returned")
 
 
@@ -115,6 +121,9 @@ class LocalNode(ABC):
         self.step_end = StepEnd()
         self.gil = GilMonitor(options.switch_interval)
         self.failure: ReplidictError | None = None
+        self.read_only: StorageError | None = None
+        """The error that writes raise since the node's files were lost, or None."""
+        self.stuck: Stuck | None = None
         self._wake = wake
         self._calls: deque[Call[Any]] = deque()
         self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
@@ -147,10 +156,15 @@ class LocalNode(ABC):
 
     def call_and_wait(self, function: Callable[[], Returned]) -> Returned:
         """Run a function as `call` does, wait for it, and return its result. Raises `ReplidictError` if the calling
-        thread is a node's thread."""
+        thread is a node's thread, or `StorageError` if the node's thread is stuck."""
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "nothing was done")
-        return self.call(function).result()
+        call = self.call(function)
+        while not call.wait(STUCK_POLL):
+            if (stuck := self.stuck) is not None and stuck.on != "process":
+                call.withdraw()
+                raise StorageError(f"this node has been stuck on its {stuck.on} for {stuck.seconds:.0f} s: see its log")
+        return call.result()
 
     def await_copy(self, seconds: float | None = None) -> None:
         """Wait until the copy may be read, for at most `seconds`, or `patience` by default.
@@ -210,6 +224,18 @@ class LocalNode(ABC):
             )
         return "that a majority of the peers is running and reachable"
 
+    def _with_faults(self, status: Status) -> Status:
+        """Add to a status that the node is read-only or stuck."""
+        if self.read_only is not None:
+            status = replace(status, read_only=str(self.read_only))
+        if (stuck := self.stuck) is not None:
+            # The others have probably elected another leader by now.
+            role = "follower" if status.role in ("leader", "candidate") else status.role
+            status = replace(
+                status, role=role, is_leader=False, leader=None, stuck_on=stuck.on, stuck_seconds=stuck.seconds
+            )
+        return status
+
     def fail_calls(self, failure: ReplidictError) -> None:
         """Make every call and every read raise this error from now on."""
         self.failure = failure
@@ -237,6 +263,14 @@ class LocalNode(ABC):
         if called:
             self.proposals.called = self.reads.called = False
         return called
+
+    def become_read_only(self, why: str) -> None:
+        """Fail all writes, linearizable reads and leases from now on, because the node's files were lost. Plain reads
+        continue."""
+        self.read_only = error = StorageError(why)
+        self.proposals.stop(error)
+        self.reads.stop(error)
+        self.leases.stop(why)
 
     def withhold_copy(self) -> None:
         """Make readers wait until `show_copy` is called."""
@@ -304,6 +338,7 @@ class LocalNode(ABC):
 # 1. Only this thread runs the node's steps, and everything that they call. Other threads queue writes and reads, and
 #    call `wake`.
 # 2. An error that stops the node is logged once, reported to every waiting call, and raised by every later call.
+# 3. `FilesLostError` does not stop the node, but makes it read-only.
 
 
 logger = Logger(__name__)
@@ -371,6 +406,10 @@ class Ticker(OwnThread):
         self._node, self._waker = node, waker
         self._ending, self._ended, self._check = ending, ended, check
         self._stopping = self._abandoned = False
+        self.turns = 0
+        """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
+        self.sample: Callable[[], Sample | None] = lambda: None
+        """Lets the watchdog look at the thread."""
         waker.listen(node.engine.poller)
 
     @override
@@ -403,6 +442,7 @@ class Ticker(OwnThread):
         self._abandoned = True
 
     def _run_node(self) -> None:
+        self.sample = sampler()
         with node_thread():
             try:
                 failure = self._step_until_it_ends()
@@ -422,28 +462,13 @@ class Ticker(OwnThread):
                 self._ended()
 
     def _step_until_it_ends(self) -> ReplidictError:
-        node, waker, engine, gil = self._node, self._waker, self._node.engine, self._node.gil
-        poll = engine.poller.poll
-        check_at = float("-inf")
+        engine = self._node.engine
         try:
-            while not self._stopping:
-                # Set this before checking for work, so that work that is queued after the check wakes this thread.
-                waker.sleeping = True
-                due = node.idle_until()
-                poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
-                if self._abandoned:
-                    break
-                waker.sleeping = False
-                if waker.woken or node.is_due(due):
-                    waker.woken = False
-                    if gil.is_busy:  # this step already has to wait for the GIL
-                        self._note_calls()
-                    node.step()
-                self._note_calls()
-                gil.tick(clock())
-                if clock() >= check_at:
-                    check_at = clock() + CHECK_EVERY
-                    self._check()
+            while not (self._stopping or self._abandoned):
+                try:
+                    self._step_until_stopped()
+                except FilesLostError as error:
+                    self._node.become_read_only(str(error))
         except (StorageError, RemovedError) as error:
             failure = self._reason(error)
             logger.error("%s: this node has stopped: %s", engine.address, failure)
@@ -454,6 +479,30 @@ class Ticker(OwnThread):
             return _internal(error)
         return ClosedError("this ReplicatedDict is closed: open another one on the same directory")
 
+    def _step_until_stopped(self) -> None:
+        node, waker, gil = self._node, self._waker, self._node.gil
+        poll = node.engine.poller.poll
+        check_at = float("-inf")
+        while not self._stopping:
+            self.turns += 1
+            # Set this before checking for work, so that work that is queued after the check wakes this thread.
+            waker.sleeping = True
+            due = node.idle_until()
+            poll(max(min(min(due, gil.restore_at) - clock(), LONGEST_PAUSE), 0.0))
+            if self._abandoned:
+                break
+            waker.sleeping = False
+            if waker.woken or node.is_due(due):
+                waker.woken = False
+                if gil.is_busy:  # this step already has to wait for the GIL
+                    self._note_calls()
+                node.step()
+            self._note_calls()
+            gil.tick(clock())
+            if clock() >= check_at:
+                check_at = clock() + CHECK_EVERY
+                self._check()
+
     def _note_calls(self) -> None:
         if self._node.has_new_calls():
             self._node.gil.on_call(clock())
@@ -462,8 +511,9 @@ class Ticker(OwnThread):
         """Return the root cause of the node's failure. An apparent disk error may have been caused by another process
         that uses the same files."""
         try:
-            self._check()
-            self._check()  # if another process has taken over the lock file, only the second call raises an error
+            for _ in range(2):  # if another process has taken over the lock file, only the second call raises an error
+                with suppress(FilesLostError):  # its text is that of a node that keeps running
+                    self._check()
         except StorageError as other:
             other.__cause__ = error
             return other

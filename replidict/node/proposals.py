@@ -182,7 +182,7 @@ class Proposals:
             if not self.called:  # see below
                 self.called = True
         # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
-        if self._failure is not None and not write.sent:
+        if self._failure is not None and self._abandon(write):
             raise_copy(self._failure)
         # Set this only if necessary: without the GIL, threads that set the same attribute wait for each other.
         if not self.waiting:
@@ -291,12 +291,24 @@ class Proposals:
                 self._put_back(writes)  # the node will stop, which refuses all queued writes
                 raise
             if not room and any(write.operation.stored_values() for write in writes):
-                patience = 0.0 if self._engine.forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
-                if self._engine.clock() < writes[0].since + patience:
-                    self._put_back(writes)
-                    return None
+                if self._waits_for_room(writes[0]):
+                    ahead = self._before_first_value(writes)
+                    self._put_back(writes[len(ahead) :])
+                    return self._begin_batch(ahead) if ahead else None
                 writes = self._without_values(writes)
         return self._begin_batch(writes)
+
+    def _waits_for_room(self, write: Write) -> bool:
+        """Whether the disks may soon have room for this write, because keys were just deleted."""
+        forwarding = self._engine.forwarding
+        seconds = 0.0 if forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
+        return forwarding.frees_room or self._engine.clock() < write.since + seconds
+
+    @staticmethod
+    def _before_first_value(writes: list[Write]) -> list[Write]:
+        """Return the writes that need not wait for room, such as the renewal of a lease."""
+        first = next(number for number, write in enumerate(writes) if write.operation.stored_values())
+        return writes[: first - (writes[first].before is not None)]
 
     def _begin_batch(self, writes: list[Write]) -> _Batch | None:
         """Create the next batch. If memory runs out, refuse the writes instead."""

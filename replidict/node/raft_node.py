@@ -15,13 +15,14 @@ from typing import Any, NotRequired, TypedDict, Unpack
 from typing_extensions import override
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
+from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
-from replidict.node.local_node import OF_PARENT, LocalNode
+from replidict.node.local_node import LONGEST_PAUSE, OF_PARENT, LocalNode
 from replidict.options import NO_NETWORK, Options
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.listener import EngineListener
@@ -32,6 +33,8 @@ from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
 from replidict.threads import Background
 from replidict.version import Release
+
+logger = Logger(__name__)
 
 
 class EngineArguments(TypedDict):
@@ -198,6 +201,9 @@ class RaftNode(LocalNode, EngineListener):
 
     @override
     def step(self) -> None:
+        if self.read_only is not None:
+            self._step_read_only()
+            return
         engine, history = self.engine, self.history
         # A short step only sends and applies log entries and starts reads. That is enough if nothing else has happened
         # since the last step, and no timer is due.
@@ -255,6 +261,36 @@ class RaftNode(LocalNode, EngineListener):
                 self.scrubber.next_deadline(),
                 self.shrinker.next_deadline(),
             )
+        elif self.store.table.leftover:
+            self._timers_due = min(self._timers_due, self.shrinker.next_deadline())
+
+    @override
+    def become_read_only(self, why: str) -> None:
+        """Also leave the cluster, as if this node had stopped. It keeps serving clients and attached processes."""
+        if self.read_only is not None:
+            return
+        engine = self.engine
+        engine.outbox.held.clear()
+        engine.elections.step_down(engine.state.term)
+        engine.read_index.note_time()
+        try:
+            self.store.rescue(engine.state.commit_index)
+        except StorageError as error:
+            why += f". The disk has failed, too ({error.__cause__}), so only reading the dict can save the data"
+        super().become_read_only(why)
+        logger.error("%s: %s", engine.address, why)
+        self._step_read_only()
+
+    def _step_read_only(self) -> None:
+        engine = self.engine
+        for peer in engine.peers.values():  # in every step, because news of the members may have added one
+            engine.transport.dropNode(peer.node)
+        engine.transport.tick(engine.clock())
+        engine.needs_full_step = engine.needs_replication = False
+        self._timers_due = engine.clock() + LONGEST_PAUSE
+        self._answer_calls()
+        if self.after_step is not None:
+            self.after_step()
 
     @override
     def has_new_calls(self) -> bool:
@@ -265,6 +301,9 @@ class RaftNode(LocalNode, EngineListener):
     @override
     def idle_until(self) -> float:
         engine = self.engine
+        if self.read_only is not None:
+            busy = self._calls or engine.needs_full_step
+            return float("-inf") if busy else min(self._timers_due, engine.transport.due)
         self._full_step_due = due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
         if (
             self.proposals.waiting
@@ -324,7 +363,7 @@ class RaftNode(LocalNode, EngineListener):
         peers = sorted(engine.peers.values(), key=lambda peer: peer.address)
         digest_index, digest = self.machine.digested
         scrubbed = self.scrubber.ended
-        return Status(
+        status = Status(
             address=None if engine.address == NO_NETWORK else engine.address,
             node_id=store.identity.node_id,
             cluster_id=store.identity.cluster_id,
@@ -361,3 +400,4 @@ class RaftNode(LocalNode, EngineListener):
             disk_wait=engine.handover.disk_wait,
             leader_priority=engine.handover.priority,
         )
+        return self._with_faults(status)

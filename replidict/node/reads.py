@@ -19,6 +19,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -88,6 +89,8 @@ class Reads:
         self.new.append(read)
         # Check after queueing, because `stop` sets `_failure` before it fails the queued reads.
         if self._failure is not None:
+            with suppress(ValueError):  # raised if `stop` has taken it
+                self.new.remove(read)
             raise_copy(self._failure)
         self.called = True
         self._wake()
@@ -115,7 +118,7 @@ class Reads:
                 self._engine.read_index.ask(partial(self._answer, number))
 
     def _answer(self, number: int, index: int | None) -> None:
-        reads = self._asked.pop(number)
+        reads = self._asked.pop(number, [])  # `stop` may have failed them
         if index is None:
             self.new.extendleft(reversed(reads))
             self._retry_at = self._engine.clock() + RETRY_PAUSE

@@ -249,6 +249,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     expired: int = 0
     """If this is not 0, the next log entry is a `Tick` with this time. The keys that the `Tick` will remove must
     already be hidden from readers."""
+    frees_room: bool = False
+    """Whether the node is still deleting the rows of removed keys."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):

@@ -406,6 +406,11 @@ class Forwarding:
         return state.term, peer.address, peer.connections, self._refused
 
     @property
+    def frees_room(self) -> bool:
+        """Whether this node is still deleting the rows of removed keys. The other members then do the same."""
+        return bool(self._state.store.table.leftover)
+
+    @property
     def alone(self) -> bool:
         """Whether this node has no peers."""
         return not self._state.peers

@@ -410,7 +410,8 @@ class AttachedProcesses:
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
-        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full
+        unusual = engine.forwarding.frees_room, node.read_only
+        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
         if told == self._reported and now < self._report_at and expired in (0, self._expired):
             return
@@ -427,8 +428,19 @@ class AttachedProcesses:
         fresh_as_of = min(engine.read_index.fresh_as_of, now)
         status = replace(self.status(), sharing="attached")
         time = node.cluster_clock.now()
-        standing = msg.NodeStatus(number, status, time, now, fresh_as_of, too_high, final, full, expired)
-        body = msg.encode(standing)
+        report = msg.NodeStatus(
+            route=number,
+            status=status,
+            clock=time,
+            at=now,
+            fresh_as_of=fresh_as_of,
+            too_high=too_high,
+            final=final,
+            disk_full=full,
+            expired=expired,
+            frees_room=engine.forwarding.frees_room,
+        )
+        body = msg.encode(report)
         for process in self._processes.values():
             process.status = body
         attached = [each for each in self._processes.values() if each.attached]
@@ -436,7 +448,7 @@ class AttachedProcesses:
             # Programs written for 0.2.0 run once-per-machine work in the process whose `sharing` is "host". So report
             # "host" to exactly one process: the one that attached first.
             host = min(attached, key=attrgetter("attached"))
-            host.status = msg.encode(replace_in(standing, status=replace(status, sharing="host")))
+            host.status = msg.encode(replace_in(report, status=replace(status, sharing="host")))
 
     def _send_log(self, process: _Process) -> None:
         """Send entries until the connection is full. If the log no longer has the next entry, send the whole state

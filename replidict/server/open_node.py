@@ -21,10 +21,11 @@ from replidict.errors import ClosedError, ReplidictError, SecurityError, Storage
 from replidict.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
 from replidict.logging_thread import Logger, LogWriter
 from replidict.machine.codec import Codec
+from replidict.node import watchdog
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Automatic, Backups
 from replidict.node.futures import Futures
-from replidict.node.local_node import Ticker, Waker
+from replidict.node.local_node import STUCK_POLL, Ticker, Waker
 from replidict.node.raft_node import RaftNode
 from replidict.operating_system import boot_id
 from replidict.options import NO_NETWORK
@@ -40,6 +41,7 @@ from replidict.status import Status
 from replidict.storage.database import connect
 from replidict.storage.directory import DISK_ADVICE, Directory, InitialState, InUseError, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import Identity, old_clusters
 from replidict.storage.store import Store
 from replidict.threads import OWN_THREADS, Latch, OwnThread, Workers, clock, in_own_thread, start_program_thread
@@ -105,10 +107,6 @@ class StopCallbacks:
 POLL_INTERVAL = 5.0
 """How often to check for new certificates, in seconds. A new file is not read until it has been unchanged for this
 long, because someone may still be copying it."""
-
-LEASES_EVERY = 0.5
-"""How often to check for leases that were not renewed in time, in seconds. The node's thread normally notices them
-first, unless the disk stalls."""
 
 
 class RegularWork(OwnThread):
@@ -186,7 +184,8 @@ class OpenNode:
             RemovedError: The node was removed from its cluster.
             ReplidictError: The address can't be used, or joining failed.
         """
-        self._closing = self._handed_over = self._abandoned = False
+        self._closing = self._handed_over = self._abandoned = self._released = False
+        self._node_process: NodeProcess | None = None
         self.stop_callbacks = StopCallbacks()
         self._to_start: dict[str, bool] = {}  # empty for now, so that a write in `recover` starts no threads
         self._helpers: list[Automatic | JoinCheck | RegularWork | SupersedeNotifier] = []
@@ -229,15 +228,20 @@ class OpenNode:
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
             self._automatic = Automatic(self.backups, self.directory.path, options.snapshot_retain)
-            self._helpers += [self._automatic, RegularWork("leases", self.node.leases.end_overdue, LEASES_EVERY)]
+            self._helpers.append(self._automatic)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
                     self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
             self._log_writer = LogWriter()
+            self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
             cleanup.pop_all()
-        self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self.directory.check)
+        self._ticker = Ticker(self.node, self._waker, self._end, self._release_resources, self._check_directory)
+        self._stuck_after = watchdog.stuck_after(options)
+        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._ticker.sample(), clock())
+        # Not one of the helpers: it must keep running while the node stops, because that writes to the disk, too.
+        self._watching = RegularWork("watchdog", self._watch, watchdog.INTERVAL)
         # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
         self._to_start = {"threads": True}
         _open_hosts.add(self)
@@ -263,11 +267,31 @@ class OpenNode:
             raise
         try:
             self._ticker.start()
-            for helper in self._helpers:
+            for helper in (*self._helpers, self._watching):
                 helper.start()
         except BaseException:
             self.close()
             raise
+
+    def _watch(self) -> None:
+        """Do what the node's thread can't do if it is stuck: end leases that were not renewed, and report it."""
+        self.node.leases.end_overdue()
+        self.node.stuck = self._watchdog.check(self._ticker.turns, clock())
+        if self._released:
+            self.node.stuck = None
+
+    def _check_directory(self) -> None:
+        """Raise `StorageError` if another process uses the directory, or `FilesLostError` when its files are lost."""
+        self.directory.lock.check()
+        self._path_listener.listen()
+        if self.node.read_only is None:
+            self.node.store.check_files()
+
+    def _check_for_newcomer(self) -> None:
+        """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
+        is about to exit, so it lets the newcomer in."""
+        if self._node_process is None or self._node_process.users():
+            self.node.store.check_files()
 
     def _open_store(self, settings: NodeSettings, join: Joiner | None, log_retain: int, cleanup: ExitStack) -> Store:
         """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
@@ -298,7 +322,11 @@ class OpenNode:
         if mark is not None:
             cleanup.callback(mark.close)
         file = directory.file.absolute()
-        store = Store(connection, file.as_uri(), log_retain=log_retain, mark=mark, file=file)
+        try:
+            open_files = OpenFiles(file)
+        except OSError as error:
+            raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
+        store = Store(connection, file.as_uri(), log_retain=log_retain, mark=mark, file=file, open_files=open_files)
         members = {*store.members.voters, *store.members.learners}
         own = store.identity.address
         if named_among([own], address) != own:
@@ -334,6 +362,7 @@ class OpenNode:
 
         Two kinds of callers can't wait until the node has stopped: finalizers that run in a thread of this package, and
         signal handlers that have interrupted a backup. For them, this returns at once, and the node stops later.
+        If the node is stuck, this logs an error and returns; the node stops when it can.
         """
         if self._abandoned:
             return
@@ -352,13 +381,31 @@ class OpenNode:
         self._ticker.stop()
         if not can_wait:
             return
-        self._ticker.join()
-        for part in (*self._helpers, self.futures, self._request_handler, self._attached):
-            if part is not None:
+        while not self._ticker.join(STUCK_POLL):
+            if (stuck := self.node.stuck) is not None:
+                self._leave_behind(stuck)
+                return
+        # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
+        self._automatic.join(self._stuck_after)
+        for part in (*self._helpers, self._watching, self.futures, self._request_handler, self._attached):
+            if part is not None and part is not self._automatic:
                 part.join()
         self._log_writer.finish()
         self._log_writer.join()
         _open_hosts.discard(self)
+
+    def _leave_behind(self, stuck: watchdog.Stuck) -> None:
+        """Stop waiting for a node that is stuck, and make further calls fail."""
+        self._handed_over = True
+        if self.node.failure is None:
+            closed = ClosedError("this ReplicatedDict is closed")
+            self.node.proposals.refuse(closed)
+            self.node.fail_calls(closed)
+        logger.error(
+            "%s: this node could not be closed, because it has been stuck on its %s for %.0f s. Everything that it "
+            "acknowledged is on disk. %s stays locked until the node runs again, or this process ends",
+            self.address, stuck.on, stuck.seconds, self.path,
+        )  # fmt: skip
 
     def close_unreferenced(self) -> None:
         """Close the node if the program has not done so. Called when its dict is no longer referenced, and when the
@@ -377,6 +424,7 @@ class OpenNode:
         Raises `ReplidictError` if the socket can't be opened. If the node has stopped, raises the error that stopped
         it.
         """
+        self._node_process = node_process
         self._attached = self.node.call(
             lambda: AttachedProcesses(
                 self.node, self.directory.path, self.cluster, self.backups, self._security_settings, node_process
@@ -399,6 +447,9 @@ class OpenNode:
 
     def _release_resources(self) -> None:
         """Release the directory and everything else that the node used. Called when the node's thread exits."""
+        self._released, self.node.stuck = True, None
+        self._watching.stop()
+        self._path_listener.close()
         self.futures.finish()
         self._waker.close()
         _files.discard(self.directory.file)

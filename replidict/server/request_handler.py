@@ -491,7 +491,7 @@ class RequestHandler:
             if not self._clients.waits(client, request.id):
                 raise ReplidictError("the client has disconnected")
 
-        file = self._directory / f"{ASKED}{secrets.token_hex(4)}"
+        file = self._backups.scratch_directory() / f"{ASKED}{secrets.token_hex(4)}"
         try:
             total = self._backups.write(file, file, look_up).size
             with file.open("rb") as opened:

@@ -394,6 +394,8 @@ class SharedNode:
         locked, the node's settings are unknown, or the last attempt has just failed."""
         if self._settings is None or clock() < self._start_at:
             return False
+        if self.node.read_only is not None:  # the files were lost, so a new node would begin with an empty dict
+            return False
         reap(self._node_pid)
         try:
             directory = Directory(self.path)

@@ -424,7 +424,6 @@ class Directory:
         """The path of the file that stores the node's id while the node is joining a cluster."""
         self.superseded = self.path / SUPERSEDED
         """The path of the file `SUPERSEDED`."""
-        self._missing: str | None = None
         if not handed_over:
             refuse_if_lost(self.path)
         try:
@@ -443,13 +442,6 @@ class Directory:
     def close(self) -> None:
         """Release the lock."""
         self.lock.release()
-
-    def check(self) -> None:
-        """Check the lock (see `DirectoryLock.check`), and log an error once if the database has disappeared."""
-        before, self._missing = self._missing, missing_file(self.path)
-        if self._missing is not None and before is None:
-            logger.error("%s", self._missing)
-        self.lock.check()
 
     def new_identity(self) -> str:
         """Return the id for a node that is about to join.
@@ -514,22 +506,6 @@ class Directory:
             raise StorageError(f"{file}: could not be created: {error}") from error
         finally:
             remove(born)
-
-
-def missing_file(directory: Path) -> str | None:
-    """If the database of a running node is no longer in its directory, return a message that says what to do."""
-    file = directory / FILE_NAME
-    try:
-        file.stat()
-    except FileNotFoundError:
-        return (
-            f"{file if directory.exists() else directory} was removed or renamed while this node ran. If it was "
-            "removed, all that the node holds is lost when it ends, and a backup can't be made: first copy the data "
-            "out with `replidict export`, or by reading the dict"
-        )
-    except OSError:
-        pass  # the file may well be there
-    return None
 
 
 class InUseError(StorageError):

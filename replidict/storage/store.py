@@ -363,6 +363,8 @@ class Store:
     def copy_to(self, target: Path) -> str:
         """Copy the database to a new file, and return a URI for reading it. Unlike `uri`, this works after the files
         were lost. Raises `sqlite3.Error` or `OSError`."""
+        if self._failed is not None:  # the database lacks the latest changes
+            raise OSError(str(self._failed))
         with directory.new_database(target) as copy:
             self._db.backup(copy)
         return f"{target.absolute().as_uri()}?immutable=1"

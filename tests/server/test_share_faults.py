@@ -28,7 +28,7 @@ from replidict.node.attached_copy import HostConnection
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import attach_messages as msg
 from replidict.server import attached_processes
-from replidict.storage import directory
+from replidict.storage import ballast, directory
 from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.version import LEVEL
@@ -105,7 +105,7 @@ def nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dic
     path = tmp_path / "d"
 
     def small_disk(_: Path) -> tuple[int, int]:
-        free = 30 * 2**20 - sum(each.stat().st_size for each in path.iterdir())
+        free = 30 * 2**20 - sum(each.stat().st_size for each in path.iterdir() if each.name != ballast.NAME)
         least.append(free)
         return free, 4 * 2**20
 

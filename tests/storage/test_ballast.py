@@ -88,5 +88,6 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         monkeypatch.setattr(state_table, "DELETE_AT_ONCE", 5 * PIECE_ROWS)
         node.step = counted_step
         d.sub("k/").clear()
+        d["large"] = bytes(2_000_000)
         wait_until(lambda: sum(deleted) >= keys * (1 if ttl is None else 2), "all rows are deleted")
         assert max(deleted) <= 5 * PIECE_ROWS < keys / 5

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from replidict import TLS, Options, ReplicatedDict, ReplidictError, StorageError
+from replidict import TLS, Options, ReplicatedDict, StorageError
 from replidict.command.options import _secret
 from replidict.raft import install_snapshot
 from replidict.security import security_for
@@ -48,31 +48,6 @@ def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCapture
         with (tmp_path / "d" / "lock").open() as lock, pytest.raises(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         d["k"] = 1
-
-
-def test_a_removed_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """If the directory of a running node is removed, this is logged. The node keeps running, although it can't measure
-    the free space any more, so the data can be copied out."""
-    with ReplicatedDict[int, int](tmp_path / "d") as d:
-        (tmp_path / "d").rename(tmp_path / "gone")
-        wait_until(lambda: f"{tmp_path / 'd'} was removed or renamed while" in caplog.text, "it is logged")
-        wait_until(lambda: d.status().room_bytes is None, "the free space is unknown")
-        d.update(dict.fromkeys(range(1000), 1))
-    with ReplicatedDict[int, int](tmp_path / "gone") as d:
-        assert len(d) == 1000
-
-
-def test_an_emptied_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """If the files of a running node are removed, the log and a backup both say how to save the data."""
-    with ReplicatedDict[str, int](tmp_path / "d") as d:
-        d["k"] = 1
-        for file in (tmp_path / "d").iterdir():
-            file.unlink()
-        wait_until(lambda: "replidict.db was removed or renamed while" in caplog.text, "it is logged")
-        assert "replidict export" in caplog.text
-        with pytest.raises(ReplidictError, match=r"replidict\.db was removed or renamed .* `replidict export`"):
-            d.backup(tmp_path / "backup")
-        assert d["k"] == 1
 
 
 def test_a_lock_taken_over_stops_the_node(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,0 +1,32 @@
+"""Makes the commits of the nodes in this process hang."""
+
+import threading
+from contextlib import contextmanager
+
+from replidict.node import watchdog
+from replidict.storage.high_water_mark import HighWaterMark
+
+
+def hurry_watchdog(set_attribute=setattr):
+    """Have nodes that are opened from now on count as stuck after a second."""
+    set_attribute(watchdog, "INTERVAL", 0.1)
+    set_attribute(watchdog, "LOOK_AFTER", 0.3)
+    set_attribute(watchdog, "STUCK_AFTER", 1.0)
+    set_attribute(watchdog, "STUCK_ELECTIONS", 0)
+
+
+@contextmanager
+def hanging(d):
+    """During this block, the next commit of this dict's node does not return."""
+    mark, lock = d._host.node.store._mark, threading.Lock()
+    lock.acquire()
+
+    def note(*arguments):
+        with lock:
+            HighWaterMark.note(mark, *arguments)
+
+    mark.note = note
+    try:
+        yield
+    finally:
+        lock.release()
