@@ -115,6 +115,8 @@ class StorageError(ReplidictError):
 
     An open node that raises this error has stopped: it acknowledges no writes, does not vote and serves no reads.
     Repair the disk and open the directory again, or remove the member and add a new one with an empty directory.
+
+    There are two exceptions, in which plain reads still work: see `Status.read_only` and `Status.stuck_on`.
     """
 
 

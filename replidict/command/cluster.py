@@ -60,6 +60,7 @@ def status(client: Client, as_json: bool) -> None:
         ("node", f"{found.address} ({found.node_id})"),
         ("cluster", found.cluster_id),
         ("role", found.role),
+        *([("read-only", found.read_only)] if found.read_only else []),
         ("leader", found.leader),
         ("term", found.term),
         ("committed", f"up to log entry {found.commit_index}"),
