@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from replidict.api.core import DictCore, K, Unpicklable, V
 from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, raise_copy, waits_for_itself
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.node.arguments import number_of, seconds_of
 from replidict.node.keyspace import Keyspace
@@ -286,7 +286,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
     if prefix is not None:
         raise ValueError("watch() takes a key or prefix=, not both")
     encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
-    return Interest(key=frozenset((place(encoded),))), f"the key {brief(key)}"
+    return Interest(key=frozenset((canonical_key(encoded),))), f"the key {brief(key)}"
 
 
 # -- watch ------------------------------------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ from replidict.command.output import (
 )
 from replidict.errors import DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
 from replidict.machine.codec import decode, encode_key
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 
@@ -57,8 +57,8 @@ class Checked:
         self._db.execute("BEGIN")
         for entry in entries:
             key, value = _encoded(entry, prefix, limits)
-            canonical_key = place(key)
-            row = (entry.line, hash(canonical_key), key, value, entry.ttl, is_numbered(canonical_key))
+            canonical = canonical_key(key)
+            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical))
             self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?)", row)
             self.count += 1
             if self.count % ROWS == 0:
@@ -71,10 +71,10 @@ class Checked:
         repeated = "SELECT hash FROM entry GROUP BY hash HAVING count(*) > 1"
         first: dict[Hashable, int | None] = {}
         for line, key in self._db.execute(f"SELECT line, key FROM entry WHERE hash IN ({repeated}) ORDER BY rowid"):
-            canonical_key = place(key)
-            if canonical_key in first:
-                raise duplicate_key(decode(key), line, first[canonical_key])
-            first[canonical_key] = line
+            canonical = canonical_key(key)
+            if canonical in first:
+                raise duplicate_key(decode(key), line, first[canonical])
+            first[canonical] = line
 
     def batches(self, *, numbered: bool = False) -> Iterator[list[msg.EncodedEntry]]:
         """Yield the entries in batches, one per command. If `numbered` is true, yield only entries that may belong

@@ -34,7 +34,7 @@ SETTLE_ROWS = 5_000
 """If more rows than this are waiting to be hashed, each call to `follow` reduces the backlog by this many."""
 
 _MASK = 2**128 - 1
-_SESSION, _KEPT, _COUNTERS = range(1, 4)
+_SESSION, _SYSTEM_ROW, _COUNTERS = range(1, 4)
 _POSITION, _REVISION, _CONTENT = 0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F, 0xD6E8FEB86659FD93
 _five_numbers = struct.Struct("<5q").pack
 _pack = msgspec.msgpack.encode
@@ -61,10 +61,10 @@ def _without_message(result: Any) -> Any:
     return result.partition(":")[0] if type(result) is str else result
 
 
-def kept_hash(name: str, data: bytes) -> int:
-    """Hash a named row (see `StateMachine.kept`)."""
+def system_row_hash(name: str, data: bytes) -> int:
+    """Hash a named row (see `StateMachine.system_rows`)."""
     encoded = name.encode()
-    return _hash(_five_numbers(_KEPT, len(encoded), len(data), 0, 0) + encoded + data)
+    return _hash(_five_numbers(_SYSTEM_ROW, len(encoded), len(data), 0, 0) + encoded + data)
 
 
 def digest_of(rows: int, revision: int, next_position: int) -> bytes:
@@ -77,7 +77,7 @@ class StateDigest:
     """The sum of the hashes of all rows of a state machine."""
 
     def __init__(
-        self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}, kept: Mapping[str, bytes] = {}
+        self, items: Iterable[Item] = (), sessions: Mapping[int, Session] = {}, system_rows: Mapping[str, bytes] = {}
     ) -> None:
         """The arguments contain all rows of the state."""
         self._keys = sum(row_hash(item.position, item.key, item.value, item.revision) for item in items)
@@ -85,10 +85,10 @@ class StateDigest:
         self._deleted: list[Item] = []  # the removed items that `_keys` still includes
         # session hashes included in `_others`, by session number
         self._sessions = {number: session_hash(number, session) for number, session in sessions.items()}
-        self._others = sum(self._sessions.values()) + sum(kept_hash(*row) for row in kept.items())
+        self._others = sum(self._sessions.values()) + sum(system_row_hash(*row) for row in system_rows.items())
         self._changed_sessions: dict[int, Session | None] = {}
-        self._kept_before: dict[str, bytes | None] = {}
-        self._kept_after: dict[str, bytes | None] = {}
+        self._system_rows_before: dict[str, bytes | None] = {}
+        self._system_rows_after: dict[str, bytes | None] = {}
         self._bytes = 0
 
     @property
@@ -101,27 +101,27 @@ class StateDigest:
         self._keys = 0
         self._changes, self._deleted = [], []
 
-    def follow(self, changes: Changes, kept: Mapping[str, bytes]) -> None:
-        """Record what has changed. `kept` has the previous content of the named rows."""
+    def follow(self, changes: Changes, system_rows: Mapping[str, bytes]) -> None:
+        """Record what has changed. `system_rows` has the previous content of the named rows."""
         if self._deleted:
             self._settle_deleted(SETTLE_ROWS + len(changes.deleted))
         self._deleted += changes.deleted
         earlier = len(self._changes)
         self._changes += changes.rows
         self._changed_sessions.update(changes.sessions)
-        if changes.kept:
-            for name in changes.kept:
-                if name not in self._kept_before:
-                    self._kept_before[name] = kept.get(name)
-            self._kept_after.update(changes.kept)
+        if changes.system_rows:
+            for name in changes.system_rows:
+                if name not in self._system_rows_before:
+                    self._system_rows_before[name] = system_rows.get(name)
+            self._system_rows_after.update(changes.system_rows)
         self._bytes += changes.bytes
-        if len(self._kept_before) >= GATHER_ROWS:
-            self._settle_kept()
+        if len(self._system_rows_before) >= GATHER_ROWS:
+            self._settle_system_rows()
         if len(self._changes) > SETTLE_ROWS:
             # Don't hash the new changes yet: if there are many, applying them has already delayed writes.
             self._settle_keys(min(earlier, SETTLE_ROWS + len(changes.rows)))
         elif len(self._deleted) <= SETTLE_ROWS and (
-            len(self._changes) + len(self._kept_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
+            len(self._changes) + len(self._system_rows_before) >= GATHER_ROWS or self._bytes >= GATHER_BYTES
         ):
             self.settle()
 
@@ -145,10 +145,10 @@ class StateDigest:
                 self._keys -= row_hash(at, old.key, old.previous, old.previous_revision)
         self._keys &= _MASK
 
-    def _settle_kept(self) -> None:
-        for rows, sign in ((self._kept_before, -1), (self._kept_after, 1)):
-            self._others += sign * sum([kept_hash(name, data) for name, data in rows.items() if data is not None])
-        self._kept_before, self._kept_after = {}, {}
+    def _settle_system_rows(self) -> None:
+        for rows, sign in ((self._system_rows_before, -1), (self._system_rows_after, 1)):
+            self._others += sign * sum([system_row_hash(name, data) for name, data in rows.items() if data is not None])
+        self._system_rows_before, self._system_rows_after = {}, {}
 
     def settle(self) -> int:
         """Hash the rows that have changed, and return the sum of the hashes of all rows."""
@@ -160,6 +160,6 @@ class StateDigest:
                 self._sessions[number] = hashed = session_hash(number, session)
                 self._others += hashed
         self._changed_sessions = {}
-        self._settle_kept()
+        self._settle_system_rows()
         self._bytes = 0
         return self._keys + self._others

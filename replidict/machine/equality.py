@@ -39,7 +39,7 @@ _pack: Final = Encoder().encode
 
 
 # Keys. `KeyMap` keeps its items in a Python dict, but not every key can be used in it directly. The object under which
-# an item is stored is called the key's *place*. For a str, a number or None, the place is the key itself. For any
+# an item is stored is called the *canonical key*. For a str, a number or None, that is the key itself. For any
 # other key, it is a tuple that contains one bytes object.
 
 _PLAIN: Final = frozenset({str, int, type(None)})
@@ -72,8 +72,8 @@ _leaves: Final = Decoder(ext_hook=_no_extension).decode
 _flat: Final = Decoder(ext_hook=_shallow).decode
 
 
-def place(key: bytes) -> Hashable:
-    """Return the place of an encoded key. Two keys have equal places if and only if `dict` considers them the same.
+def canonical_key(key: bytes) -> Hashable:
+    """Return the canonical form of an encoded key. Two are equal if and only if `dict` considers the keys the same.
 
     Raises `Malformed` if the bytes are not a key.
     """
@@ -82,27 +82,27 @@ def place(key: bytes) -> Hashable:
     except (_Nested, RecursionError, *MALFORMED):
         return (_comparable(key, True),)
     kind = type(found)
-    # If `_flat` returns a tuple, that tuple is already the place.
+    # If `_flat` returns a tuple, that tuple is already the canonical key.
     if kind is str or kind is tuple or (kind in _ITSELF and why_no_key(found, kind) is None):
         return found  # type: ignore[no-any-return]
     return (_comparable(key, True),)
 
 
-def places(keys: Iterable[bytes]) -> list[Hashable]:
-    """Return the places of many encoded keys. If all keys are str, this is faster than calling `place` for each."""
+def canonical_keys(keys: Iterable[bytes]) -> list[Hashable]:
+    """Return the canonical forms of many encoded keys. If all are str, this is faster than `canonical_key` for each."""
     listed = list(keys)
     try:
         found = list(map(_flat, listed))
     except (_Nested, RecursionError, *MALFORMED):
         found = [None]
-    return found if _TEXT.issuperset(map(type, found)) else list(map(place, listed))
+    return found if _TEXT.issuperset(map(type, found)) else list(map(canonical_key, listed))
 
 
 _TEXT: Final = frozenset({str})
 
 
-def place_of(key: object) -> Hashable:
-    """Return the place at which to look up a key (see `find_key`). Raises `TypeError` if the key is not hashable."""
+def canonical_key_of(key: object) -> Hashable:
+    """Return the canonical form for looking up a key (see `find_key`). Raises `TypeError` if it is not hashable."""
     kind = type(key)
     if kind in _ITSELF:
         return key
@@ -112,7 +112,7 @@ def place_of(key: object) -> Hashable:
         except (OverflowError, UnicodeEncodeError):
             pass
     found = find_key(key)
-    return _NOWHERE if found is None else place(found)
+    return _NOWHERE if found is None else canonical_key(found)
 
 
 _NOWHERE: Final = (None,)
@@ -163,7 +163,7 @@ def _fixed(time: dt.datetime | dt.time) -> dt.timezone | None:
 
 
 def key_at(where: Hashable, key: bytes) -> Hashable:
-    """Return the key at this place. `key` is its encoded form."""
+    """Return the actual key for a canonical one. `key` is its encoded form."""
     return decode_key(key) if type(where) is tuple else where
 
 

@@ -29,7 +29,7 @@ from typing_extensions import override
 from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
-from replidict.machine.equality import key_at, place, place_of, places
+from replidict.machine.equality import canonical_key, canonical_key_of, canonical_keys, key_at
 from replidict.machine.gil import HAS_GIL, pause, yield_gil
 from replidict.machine.key_index import INDEX_COST, MAX_QUEUED, KeyIndex, prefix_end
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
@@ -53,9 +53,9 @@ class FrozenView(Mapping[Hashable, "Item"]):
         if not stays:
             self._moved = True
 
-    def hide(self, places: Iterable[Hashable]) -> None:
+    def hide(self, keys: Iterable[Hashable]) -> None:
         """Exclude these keys from this `FrozenView`. Call this before the first read."""
-        for where in places:
+        for where in keys:
             self.keep(where, None, False)
             self._count -= 1
 
@@ -66,7 +66,7 @@ class FrozenView(Mapping[Hashable, "Item"]):
 
     @override
     def __getitem__(self, key: Hashable) -> Item:
-        item = self._find(key if type(key) is str else place_of(key))
+        item = self._find(key if type(key) is str else canonical_key_of(key))
         if item is None:
             raise KeyError(key)
         return item
@@ -109,13 +109,13 @@ class FrozenView(Mapping[Hashable, "Item"]):
             yield [(where, before.get(where, item)) for where, item in part] if before else part  # type: ignore[misc]
             if len(part) == PART:
                 yield_gil()
-        places = list(self._items)
+        keys = list(self._items)
         gone = {}  # keys that were removed since the view began, and perhaps stored again at another position
         for where, item in list(before.items()):
             present = self._items.get(where)
             if item is not None and (present is None or present.position != item.position):
                 gone[where] = item
-        left = chain.from_iterable(self._look_up(places, gone, backwards))
+        left = chain.from_iterable(self._look_up(keys, gone, backwards))
         lost = sorted(gone.items(), key=lambda pair: pair[1].position, reverse=backwards)
         together = heapq.merge(left, lost, key=lambda pair: pair[1].position, reverse=backwards) if lost else left
         yield (
@@ -123,22 +123,22 @@ class FrozenView(Mapping[Hashable, "Item"]):
         )
 
     def _look_up(
-        self, places: list[Hashable], gone: dict[Hashable, Item], backwards: bool
+        self, keys: list[Hashable], gone: dict[Hashable, Item], backwards: bool
     ) -> Iterator[list[tuple[Hashable, Item]]]:
-        """Look up all keys in `places` except those in `gone`. Yields the keys with their items, in chunks."""
+        """Look up all keys in `keys` except those in `gone`. Yields the keys with their items, in chunks."""
         if not backwards:
-            places.reverse()
+            keys.reverse()
         try:
-            while places:
-                part = places[: -PART - 1 : -1]
-                del places[-PART:]
+            while keys:
+                part = keys[: -PART - 1 : -1]
+                del keys[-PART:]
                 present = [*map(self._items.get, part)]  # read these first, as in `_find`
                 found = zip(part, map(self._before.get, part, present), strict=True)
                 yield [(where, item) for where, item in found if item is not None and where not in gone]
                 yield_gil()
         finally:
-            while places:  # in steps, because freeing all keys at once takes a long time
-                del places[-PART:]
+            while keys:  # in steps, because freeing all keys at once takes a long time
+                del keys[-PART:]
 
 
 class _Pairs(ItemsView[Hashable, "Item"]):
@@ -279,7 +279,7 @@ class KeyMap:
     def __init__(self, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         self.items: dict[Hashable, Item] = {}
         self.plain = True
-        """Whether every key is its own place (see `equality`), so that `items` contains the actual keys."""
+        """Whether every key is its own canonical key (see `equality`), so that `items` contains the actual keys."""
         self.readable = self.items
         """What readers use: `items` itself, an `Overlay` or a `StandIn`."""
         self.key_index: KeyIndex | None = None
@@ -308,7 +308,7 @@ class KeyMap:
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
-        return self.readable.get(key if type(key) is str else place_of(key))
+        return self.readable.get(key if type(key) is str else canonical_key_of(key))
 
     def copy(self) -> Mapping[Hashable, Item]:
         """Return a consistent snapshot of all items, in insertion order."""
@@ -319,7 +319,7 @@ class KeyMap:
 
     def pairs(self) -> ItemsView[Hashable, Item]:
         """Return all items in order. Only the thread that changes the map may call this, and only between changes.
-        Like `items`, the result may contain the places of keys instead of the keys (see `equality`)."""
+        Like `items`, the result may contain canonical keys instead of the actual ones (see `equality`)."""
         return (self._frozen_view(hide=False) or self.items.copy()).items()
 
     def _frozen_view(self, *, hide: bool = True) -> FrozenView | None:
@@ -362,7 +362,7 @@ class KeyMap:
             return copied  # type: ignore[no-any-return]
         if sys.flags.bytes_warning:
             # With Python's option `-b`, a dict that contains both "x" and b"x" may cause a warning or an error, because
-            # it compares them. A `FrozenView` finds each item by the place of its key (see `equality`).
+            # it compares them. A `FrozenView` finds each item by its canonical key (see `equality`).
             return FrozenView(copied, plain=False)
         return {key_at(where, item.key): item for where, item in copied.items()}
 
@@ -391,7 +391,7 @@ class KeyMap:
         items: dict[Hashable, Item] = {}
         for position, key, value, written_by in rows:
             try:
-                items[place(key)] = Item(key, value, written_by, position)
+                items[canonical_key(key)] = Item(key, value, written_by, position)
             except EncodingError as error:
                 raise EncodingError(f"{brief(key)}, in row {position}: {error}") from error
         self.plain = not any(type(where) is tuple for where in items)
@@ -431,7 +431,7 @@ class KeyMap:
 
     def store_all(self, pairs: list[tuple[bytes, bytes]]) -> int:
         """Store many pairs as one change, and return the revision."""
-        found = places([key for key, _ in pairs])
+        found = canonical_keys([key for key, _ in pairs])
         self.revision += 1
         self.show(self.make_items(found, pairs, repeat(self.revision)), in_place=True)
         return self.revision

@@ -165,10 +165,10 @@ class Changes(msgspec.Struct):
     position is never used again, so a removal is the last change to its row."""
     sessions: dict[int, Session | None] = {}
     """The new state of each session that changed, by session number, or None if the session was closed."""
-    kept: dict[str, bytes | None] = {}
+    system_rows: dict[str, bytes | None] = {}
     """Maps the name of each named row that changed to its new content, or to None if the row was removed (see
-    `StateMachine.kept`)."""
-    kept_count: int = 0
+    `StateMachine.system_rows`)."""
+    system_row_count: int = 0
     """The number of named rows afterwards."""
     requests: tuple[int, ...] = ()
     """The requests for locks and jobs that were granted or have ended."""
@@ -194,8 +194,8 @@ class Changes(msgspec.Struct):
         self.rows += later.rows
         self.deleted += later.deleted
         self.sessions.update(later.sessions)
-        self.kept.update(later.kept)
+        self.system_rows.update(later.system_rows)
         self.requests += later.requests
-        self.kept_count = later.kept_count
+        self.system_row_count = later.system_row_count
         self.bytes += later.bytes
         self.digest = later.digest

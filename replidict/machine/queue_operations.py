@@ -6,7 +6,7 @@ from itertools import takewhile
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.queues import DIGITS, Series, key_of, number_in
@@ -30,7 +30,7 @@ def adopt_new(keys: KeyMap, rows: list[KeyChange]) -> None:
     """Add new keys to the streams and queues that they belong to."""
     for row in rows:
         if row.previous is None and row.value is not None and row.key[-DIGITS:].isdigit():
-            key = place(row.key)
+            key = canonical_key(row.key)
             item = keys.items.get(key)
             if type(key) is str and item is not None and item.position == row.position:
                 keys.coordination.queues.adopt(key, row.position)
@@ -78,7 +78,7 @@ def put_job(keys: KeyMap, op: cmd.PutJob) -> cmd.Result:
 
 def finish_job(keys: KeyMap, op: cmd.FinishJob) -> cmd.Result:
     """Apply `FinishJob`."""
-    key = place(op.key)
+    key = canonical_key(op.key)
     item = keys.items.get(key)
     keys.coordination.queues.check_has(op.request, None if item is None else item.position)
     keys.remove(key)

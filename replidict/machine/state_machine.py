@@ -28,7 +28,7 @@ from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
-from replidict.machine.equality import Malformed, equal, place, places
+from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
 from replidict.machine.key_map import Hiding, KeyMap
 from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
@@ -56,7 +56,7 @@ class StateMachine(KeyMap):
         super().__init__(max_clear_events)
         self.sessions: dict[int, Session] = {}
         self.level = 1
-        self.kept: dict[str, bytes] = {}
+        self.system_rows: dict[str, bytes] = {}
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
         self.digested = (0, b"")
         """The last index for which the digest was computed, and the digest."""
@@ -81,25 +81,25 @@ class StateMachine(KeyMap):
         index: int,
         revision: int,
         next_position: int,
-        kept: Iterable[tuple[str, bytes]] = (),
+        system_rows: Iterable[tuple[str, bytes]] = (),
     ) -> None:
         """Load the state of a snapshot. `rows` has (position, key, value, revision) for each key, sorted by position.
-        `kept` has the named rows (see `self.kept`).
+        `system_rows` has the named rows (see `self.system_rows`).
 
         Raises `EncodingError` if a key can't be decoded. In that case, the state machine is unchanged.
         """
         self._show_hidden()
         self._load_keys(rows, revision, next_position)
         self.sessions = dict(sorted(outcomes, key=lambda pair: pair[1].used))
-        self.kept = dict(kept)
-        self.level = _LEVEL.decode(self.kept["level"]) if "level" in self.kept else 1
-        self._fully_labelled = "fully_labelled" in self.kept
+        self.system_rows = dict(system_rows)
+        self.level = _LEVEL.decode(self.system_rows["level"]) if "level" in self.system_rows else 1
+        self._fully_labelled = "fully_labelled" in self.system_rows
         self.coordination.use_level(self.level)
-        self.coordination.load(self.kept, self.items)
+        self.coordination.load(self.system_rows, self.items)
         self.applied_index = index
         self._changes = Changes()
         self.take_events()
-        self._digest = StateDigest(self.items.values(), self.sessions, self.kept)
+        self._digest = StateDigest(self.items.values(), self.sessions, self.system_rows)
         self.digest()
 
     def skip_to(self, revision: int) -> None:
@@ -115,20 +115,20 @@ class StateMachine(KeyMap):
         taken.keys, taken.session_count = len(self.items), len(self.sessions)
         coordination = self.coordination
         if coordination.dirty or coordination.queues.dirty_jobs or coordination.changed_earlier:
-            taken.kept.update(coordination.changed_rows)
+            taken.system_rows.update(coordination.changed_rows)
             taken.requests = tuple(coordination.requests)
             coordination.dirty.clear()
             coordination.queues.dirty_jobs.clear()
             coordination.requests.clear()
             coordination.changed_earlier.clear()
         taken.digest = partial(self._digest_at, self.applied_index)
-        self._digest.follow(taken, self.kept)
-        for name, data in taken.kept.items():
+        self._digest.follow(taken, self.system_rows)
+        for name, data in taken.system_rows.items():
             if data is None:
-                self.kept.pop(name, None)
+                self.system_rows.pop(name, None)
             else:
-                self.kept[name] = data
-        taken.kept_count = len(self.kept)
+                self.system_rows[name] = data
+        taken.system_row_count = len(self.system_rows)
         self._changes = Changes()
         return taken
 
@@ -230,11 +230,11 @@ class StateMachine(KeyMap):
         # A session may have a batch without labels on its way, even though the dict is still empty.
         if self.level < LABEL_LEVEL <= level and not self.items and not self.sessions:
             self._fully_labelled = True
-            self._changes.kept["fully_labelled"] = msgspec.msgpack.encode(True)
+            self._changes.system_rows["fully_labelled"] = msgspec.msgpack.encode(True)
         if level > self.level:
             self.level = level
             self.coordination.use_level(level)
-            self._changes.kept["level"] = _LEVEL_BYTES(level)
+            self._changes.system_rows["level"] = _LEVEL_BYTES(level)
 
     def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
         session = self.sessions.get(batch.session)
@@ -264,7 +264,7 @@ class StateMachine(KeyMap):
         expiring = len(coordination.leases.expiring)
         for operation in operations:
             try:
-                keys = places(operation.named_keys())
+                keys = canonical_keys(operation.named_keys())
             except Malformed:
                 keys = []  # the operation will be refused
             coordination.expire_overdue(self.items[key].position for key in keys if key in self.items)
@@ -294,7 +294,7 @@ class StateMachine(KeyMap):
         if not 1 < len(puts) == len(operations):
             return None
         try:
-            found = places([op.key for op in puts])
+            found = canonical_keys([op.key for op in puts])
         except Malformed:
             return None  # perform them one by one, so that only the invalid one is refused
         revisions = range(self.revision + 1, self.revision + 1 + len(puts))
@@ -304,7 +304,7 @@ class StateMachine(KeyMap):
 
     def _store_if(self, op: cmd.Add | cmd.CompareAndSet | cmd.Replace) -> bool:
         """Store a value if the operation's condition is met. Returns whether it was met."""
-        key = place(op.key)
+        key = canonical_key(op.key)
         present = self.items.get(key)
         match op:
             case cmd.Add():
@@ -318,7 +318,7 @@ class StateMachine(KeyMap):
         return met
 
     def _set_default(self, op: cmd.SetDefault) -> cmd.Result:
-        key = place(op.key)
+        key = canonical_key(op.key)
         present = self.items.get(key)
         if present is not None:
             return present.value
@@ -326,7 +326,7 @@ class StateMachine(KeyMap):
         return op.value
 
     def _pop(self, op: cmd.Pop) -> cmd.Result:
-        item = self.remove(place(op.key))
+        item = self.remove(canonical_key(op.key))
         return None if item is None else item.value
 
     def _pop_item(self, op: cmd.PopItem) -> cmd.Result:
@@ -356,7 +356,7 @@ class StateMachine(KeyMap):
         return equal(left, right)
 
     def _remove_if(self, op: cmd.Remove) -> cmd.Result:
-        key = place(op.key)
+        key = canonical_key(op.key)
         present = self.items.get(key)
         if present is None:
             return False if op.last and self.items else None
@@ -368,7 +368,7 @@ class StateMachine(KeyMap):
     def _take(self, op: cmd.Take) -> cmd.Result:
         if not self.items:
             return None
-        where = next(reversed(self.items)) if op.key is None else place(op.key)
+        where = next(reversed(self.items)) if op.key is None else canonical_key(op.key)
         present = self.items.get(where)
         if present is None:
             return None
@@ -378,7 +378,7 @@ class StateMachine(KeyMap):
         return [present.key, present.value]
 
     def _increment(self, op: cmd.Increment) -> cmd.Result:
-        key = place(op.key)
+        key = canonical_key(op.key)
         present = self.items.get(key)
         value = incremented(op, None if present is None else present.value)
         if isinstance(value, bytes):
@@ -386,7 +386,7 @@ class StateMachine(KeyMap):
         return value
 
     def _increment_expiring(self, op: cmd.IncrementExpiring) -> cmd.Result:
-        key = place(op.key)
+        key = canonical_key(op.key)
         is_new = key not in self.items
         value = self._increment(op)
         if is_new and isinstance(value, bytes):
@@ -402,7 +402,7 @@ class StateMachine(KeyMap):
         before = self.revision
         result = _PERFORM[type(op.operation)](self, op.operation)
         if self.revision != before:
-            key = place(op.operation.key)
+            key = canonical_key(op.operation.key)
             leases.attach(self.items[key].position, key, op.ttl_ms, op.lease)
         return result
 
@@ -411,7 +411,7 @@ class StateMachine(KeyMap):
         return _PERFORM[type(op.operation)](self, op.operation)
 
     def _expire(self, op: cmd.Expire) -> cmd.Result:
-        key = place(op.key)
+        key = canonical_key(op.key)
         item = self.items.get(key)
         if item is None:
             return False
@@ -423,10 +423,10 @@ class StateMachine(KeyMap):
 
 
 _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] = {
-    cmd.Put: lambda self, op: self.store(place(op.key), op.key, op.value),
+    cmd.Put: lambda self, op: self.store(canonical_key(op.key), op.key, op.value),
     cmd.Add: StateMachine._store_if,
     cmd.SetDefault: StateMachine._set_default,
-    cmd.Delete: lambda self, op: self.remove(place(op.key)) is not None,
+    cmd.Delete: lambda self, op: self.remove(canonical_key(op.key)) is not None,
     cmd.Pop: StateMachine._pop,
     cmd.PopItem: StateMachine._pop_item,
     cmd.Append: queue_operations.append,

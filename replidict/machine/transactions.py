@@ -13,7 +13,7 @@ from msgspec.msgpack import Decoder, Ext
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode
 from replidict.machine.decoding import read_leaf
-from replidict.machine.equality import place, places
+from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
 
@@ -112,13 +112,13 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
     if op.writes and _PUT.issuperset(map(type, op.writes)):  # most transactions
         return keys.store_all([(write.key, write.value) for write in op.writes])  # type: ignore[union-attr]  # all are `Put`s
     if _DELETE.issuperset(map(type, op.writes)):
-        found = [key for key in places([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
+        found = [key for key in canonical_keys([write.key for write in op.writes]) if key in keys.items]  # type: ignore[union-attr]  # as above
         if found:
             keys.remove_all(found)
         return keys.revision
     for write in op.writes:
         if type(write) is cmd.FinishJob:
-            job = keys.items.get(place(write.key))
+            job = keys.items.get(canonical_key(write.key))
             keys.coordination.queues.check_has(write.request, None if job is None else job.position)
     steps = planned(op, keys.items)
     if isinstance(steps, bytes):
@@ -153,7 +153,7 @@ class Step(NamedTuple):
     """One planned change to a key."""
 
     where: Hashable
-    """The place of the key (see `equality`)."""
+    """The canonical key (see `equality`)."""
     key: bytes
     value: bytes | None
     """The new value, or None to remove the key."""
@@ -170,7 +170,7 @@ def conflicts(op: cmd.Transact, items: Mapping[Hashable, Item], revision: int) -
     key is not listed. So the list may be empty.
     """
     changed = []
-    for (key, seen), where in zip(op.checks, places([key for key, _ in op.checks]), strict=True):
+    for (key, seen), where in zip(op.checks, canonical_keys([key for key, _ in op.checks]), strict=True):
         present = items.get(where)
         if (None if present is None else present.revision) != seen:
             changed.append(key)
@@ -184,7 +184,7 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
     for each in op.writes:
         expiring = each if isinstance(each, cmd.Expiring) else None
         write = each.operation if isinstance(each, cmd.Expiring) else each
-        where = place(write.key)
+        where = canonical_key(write.key)
         stored = items.get(where)
         present = so_far.get(where) if where in so_far or stored is None else stored.value
         value: bytes | None = None

@@ -501,7 +501,7 @@ class AttachedCopy(LocalNode):
             index=state.index,
             revision=state.revision,
             next_position=state.next_position,
-            kept=state.kept.items(),
+            system_rows=state.kept.items(),
         )
         self._state, self._rows = None, []
         self.on_snapshot_installed()

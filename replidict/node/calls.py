@@ -74,6 +74,14 @@ def not_current(node: LocalNode, seconds: float) -> ReadTimeout:
     )
 
 
+def still_expiring(seconds: float) -> ReadTimeout:
+    """Return the error for a read that was confirmed, but has waited too long for overdue keys to be removed."""
+    return ReadTimeout(
+        f"so many keys or leases have expired at once that they were not all removed within {rounded(seconds)} s: try "
+        "again, allow more time, or read this node's own copy"
+    )
+
+
 def submit_read(node: LocalNode, done: Callable[[], object], seconds: float, applied: bool = False) -> Read:
     """Submit a linearizable read whose caller waits for up to `seconds`. `applied` has the same meaning as for
     `Read`.

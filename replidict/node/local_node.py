@@ -313,7 +313,7 @@ class LocalNode(ABC):
 
     def on_changes(self, changes: Changes) -> None:
         """Tell this process's leases and lock requests what the applied entries have changed."""
-        self.leases.on_rows_changed(changes.kept)
+        self.leases.on_rows_changed(changes.system_rows)
         self.locks.on_requests_changed(changes.requests)
 
     def _answer_calls(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
-from replidict.machine.equality import key_at, place, places
+from replidict.machine.equality import canonical_key, canonical_keys, key_at
 from replidict.machine.key_map import KeyMap
 from replidict.machine.transactions import add, number
 from replidict.node.arguments import (
@@ -137,7 +137,7 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.T
     so_far: dict[Hashable, bytes | None] = {}
     for each in asked.writes:
         write = each.operation if isinstance(each, cmd.Expiring) else each
-        where = place(write.key)
+        where = canonical_key(write.key)
         if isinstance(write, cmd.Increment):
             if where not in so_far:
                 item = machine.readable.get(where)
@@ -396,7 +396,9 @@ class Operations(Generic[K, V]):
         """
         keys = keys_of(keys)
         found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
-        encoded = [(key, key) for key in dict(zip(places(found), found, strict=True)).values()]  # 1 and 1.0 are one key
+        encoded = [
+            (key, key) for key in dict(zip(canonical_keys(found), found, strict=True)).values()
+        ]  # 1 and 1.0 are one key
 
         def prepare(part: Pairs, size: int) -> Prepared:
             look = cmd.Transact([(key, None) for key, _ in part], [])

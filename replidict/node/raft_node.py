@@ -95,7 +95,7 @@ class RaftNode(LocalNode, EngineListener):
     def on_changes(self, changes: Changes) -> None:
         super().on_changes(changes)
         self._timers_due = min(self._timers_due, self.cluster_clock.next_deadline())  # there may be new deadlines
-        if "level" in changes.kept:
+        if "level" in changes.system_rows:
             self.engine.needs_full_step = True  # the level may rise further
 
     @override

@@ -24,7 +24,7 @@ from typing_extensions import override
 from replidict.errors import NotCommitted, ReplidictError, raise_copy, waits_for_itself
 from replidict.machine import commands as cmd
 from replidict.node.attached_copy import AttachedCopy
-from replidict.node.calls import Prepared, given_up, is_current, not_current, submit_read
+from replidict.node.calls import Prepared, given_up, is_current, not_current, still_expiring, submit_read
 from replidict.node.local_node import LocalNode
 from replidict.node.proposals import Write
 from replidict.threads import WaitLock, in_node_thread
@@ -87,6 +87,8 @@ class Waiter(ABC):
             read = submit_read(node, answer.finish, seconds, applied)
             try:
                 if not (yield from answer.wait(seconds)):
+                    if read.cluster_ms:
+                        raise still_expiring(seconds)
                     raise not_current(node, seconds) if node.copied or not seconds else node.copy_timeout(seconds)
             finally:
                 read.abandoned = True

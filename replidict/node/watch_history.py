@@ -14,7 +14,7 @@ import msgspec
 
 from replidict.errors import HistoryLost
 from replidict.fork_hooks import process_id
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import KeyChange, Removal
 from replidict.machine.state_machine import StateMachine
 
@@ -115,7 +115,7 @@ class Waiters:
         for change in changes:
             if len(self._of_key) + len(self._of_prefix) == unconcerned:
                 return
-            key = place(change.key)
+            key = canonical_key(change.key)
             if self._of_key and key in self._of_key:
                 self._mark(self._of_key.pop(key), number)
             if self._of_prefix and type(key) is str:
@@ -397,11 +397,11 @@ class Cursor:
                     raise self._lost()
                 for start in range(at, len(piece)):
                     revision = piece[start].revision
-                    if revision > past and covers(place(piece[start].key)):
+                    if revision > past and covers(canonical_key(piece[start].key)):
                         stop = start + 1
                         while stop < len(piece) and piece[stop].revision == revision:
                             stop += 1
-                        changes = [change for change in piece[start:stop] if covers(place(change.key))]
+                        changes = [change for change in piece[start:stop] if covers(canonical_key(change.key))]
                         return Found(revision, changes, number, start, stop)
                 number, at = number + 1, 0
             if self.first is not None:  # it was woken for changes that it has already read

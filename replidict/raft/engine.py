@@ -230,7 +230,7 @@ class Engine(SyncObj):
         if index == wanted:
             digest_comparison.make_wanted_digest()
         self.read_index.note_time()
-        if changes.kept:
+        if changes.system_rows:
             self.listener.on_changes(changes)
         if (members := state.configurations.applied(index)) is not None:
             if members.index > self.store.members.index:

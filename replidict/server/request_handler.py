@@ -22,7 +22,7 @@ from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.custom_codec import labelled
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
@@ -74,7 +74,7 @@ def changes_for(
     revision, so that it can resume from that revision on another node.
     """
     history, woken = node.history, SimpleQueue[None]()
-    key = None if request.key is None else frozenset((place(request.key),))
+    key = None if request.key is None else frozenset((canonical_key(request.key),))
     if key is not None and request.prefix is not None:
         raise ValueError("watch a key or a prefix, not both")
     told = after = history.newest if request.after is None else request.after

@@ -39,7 +39,7 @@ import msgspec
 
 from replidict.errors import EncodingError, brief
 from replidict.logging_thread import Logger
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
@@ -183,7 +183,7 @@ class Scrubber:
             self._count -= sum(position <= after for position in changes.removed)
         elif reading == self._sessions:
             self._count -= sum(each <= after and session is None for each, session in changes.sessions.items())
-        elif reading == self._kept and any(name <= after for name in changes.kept):
+        elif reading == self._kept and any(name <= after for name in changes.system_rows):
             self._count = None
 
     def _changed(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
@@ -226,7 +226,7 @@ class Scrubber:
         rows, all_read = self._take(key_rows(db, self._after or 0))
         for position, key, value, revision in rows:
             try:
-                item = items.get(place(key))
+                item = items.get(canonical_key(key))
             except EncodingError:
                 item = None
             if item is None or item.position != position:
@@ -262,7 +262,7 @@ class Scrubber:
         return self._counted(rows, all_read, self._store.applied.sessions, "sessions")
 
     def _kept(self, db: sqlite3.Connection) -> bool:
-        kept, changed = self._machine.kept, self._changed(lambda changes: changes.kept)
+        kept, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
         rows, all_read = self._take(kept_rows(db, self._after or ""))
         for name, data in rows:
             if name not in changed and kept.get(name) != data:

@@ -222,7 +222,7 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> Non
             look_up()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
-    kept = [digest.kept_hash(*row) for row in kept_rows(db)]
+    kept = [digest.system_row_hash(*row) for row in kept_rows(db)]
     hashes += sum(sessions) + sum(kept)
     made = digest.digest_of(hashes, applied.revision, applied.next_position)
     compare(applied, keys, len(sessions), len(kept), made)

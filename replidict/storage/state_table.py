@@ -267,7 +267,7 @@ class StateTable:
         self._taken = taken
         return schema.Applied(
             changes.index, term, changes.revision, changes.next_position, changes.keys, changes.session_count,
-            changes.digest() if digested else b"", changes.kept_count,
+            changes.digest() if digested else b"", changes.system_row_count,
         )  # fmt: skip
 
     def _write(self, changes: Changes) -> None:
@@ -286,9 +286,9 @@ class StateTable:
         ]
         if self._large.waiting or self._large.referring:
             puts = self._large.follow(changes, chain(last, removed), puts)
-        if changes.kept:
+        if changes.system_rows:
             self._format.upgrade_to(2)
-        names = [name for name, data in changes.kept.items() if data is None]
+        names = [name for name, data in changes.system_rows.items() if data is None]
         edits, self._large.released = Edits(removed, [], names, self._large.released), []
         rows = min(len(edits), DELETE_AT_ONCE) + len(puts)
         may_record = rows > PIECE_ROWS and self._format.level >= 3
@@ -300,7 +300,7 @@ class StateTable:
             self.unfinished = Edits(rewritten=sorted(row for row in puts if row[0] <= end and row[2]))
             puts = [row for row in puts if row[0] > end or not row[2]]
         leftover = self.leftover
-        if reused := self._recorded_names.intersection(changes.kept):
+        if reused := self._recorded_names.intersection(changes.system_rows):
             leftover.names = [name for name in leftover.names if name not in reused]
         if postponed := too_full or (may_record and len(edits) > DELETE_AT_ONCE):
             self.leftover = Edits(
@@ -314,7 +314,7 @@ class StateTable:
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
-        schema.put_kept(db, {name: data for name, data in changes.kept.items() if data is not None})
+        schema.put_kept(db, {name: data for name, data in changes.system_rows.items() if data is not None})
 
     def record_edits(self, *, compress: bool = True) -> None:
         """Store `unfinished` and `leftover` in the fact `unfinished`, or delete that fact if both are empty."""
@@ -328,7 +328,7 @@ class StateTable:
 
 def _row_count(changes: Changes) -> int:
     """Return how many rows these changes write or delete."""
-    return len(changes.rows) + len(changes.deleted) + len(changes.kept)
+    return len(changes.rows) + len(changes.deleted) + len(changes.system_rows)
 
 
 def _pages(changes: Changes) -> set[int]:
@@ -352,11 +352,11 @@ def load_state(db: sqlite3.Connection, machine: StateMachine, applied: schema.Ap
             index=applied.index,
             revision=applied.revision,
             next_position=applied.next_position,
-            kept=kept_rows(db),
+            system_rows=kept_rows(db),
         )
     except EncodingError as error:
         raise Damage(f"a key can't be read: {error}") from error
-    compare(applied, len(machine.items), len(machine.sessions), len(machine.kept), machine.digested[1])
+    compare(applied, len(machine.items), len(machine.sessions), len(machine.system_rows), machine.digested[1])
 
 
 def compare(applied: schema.Applied, keys: int, sessions: int, kept: int, digest: bytes) -> None:

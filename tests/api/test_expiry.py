@@ -244,6 +244,20 @@ def test_a_linearizable_read_of_what_is_over_waits_for_the_node(d: Dict) -> None
     assert d.get("brief", linearizable=True) is None
 
 
+def test_a_read_that_times_out_behind_a_backlog_says_so(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the keys that are still being removed, and doesn't blame the other members."""
+    monkeypatch.setattr("replidict.machine.coordination.CoordinationState.needs_tick", False)
+    d.set_many(dict.fromkeys(range(5000), 1), ttl=0.01)
+    wait_until(lambda: d.status().expired > 0, "the first piece is removed")
+
+    def explains() -> bool:
+        with pytest.raises(ReadTimeout) as raised:
+            d.get(4999, linearizable=True, timeout=0.1)
+        return "have expired at once" in str(raised.value)
+
+    wait_until(explains, "a read is confirmed before it times out")
+
+
 def reads_of_a_follower() -> tuple[Reads, SimpleNamespace, list[Callable[[int | None], None]]]:
     """Return the reads of a node that has applied entry 7, its state, and the callbacks that wait for a read index."""
     asked: list[Callable[[int | None], None]] = []

@@ -300,7 +300,7 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
         assert said == log.machine.revision == revision + any(changed)
         return
     assert refused(said, error)
-    assert (log.machine.revision, log.changes.rows, log.changes.kept) == (revision, [], {})
+    assert (log.machine.revision, log.changes.rows, log.changes.system_rows) == (revision, [], {})
 
 
 def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared: bool, wait: bool) -> None:
@@ -359,7 +359,7 @@ def test_it_does_what_the_model_says(steps: list[Operation]) -> None:
         compare(log, model)
     log.reload()
     compare(log, model)
-    named = Counter(name.partition(":")[0] for name in log.machine.kept if ":" in name)
+    named = Counter(name.partition(":")[0] for name in log.machine.system_rows if ":" in name)
     assert named["lease"] == len(model.leases)
     assert named["deadline"] == len(model.deadlines.keys() | model.hangs_on.keys())
 

@@ -61,21 +61,21 @@ replace = msgspec.structs.replace
 def digest_with(
     items: Iterable[Item] = (ITEM,),
     sessions: Mapping[int, Session] = {5: SESSION},
-    kept: Mapping[str, bytes] = {"token": b"\x01"},
+    system_rows: Mapping[str, bytes] = {"token": b"\x01"},
     counters: tuple[int, int] = (7, 4),
 ) -> bytes:
-    return digest_of(StateDigest(items, sessions, kept).settle(), *counters)
+    return digest_of(StateDigest(items, sessions, system_rows).settle(), *counters)
 
 
 def test_any_difference_changes_the_digest() -> None:
-    """Every key, value, revision, position, session, reply, kept row and counter affects the digest."""
+    """Every key, value, revision, position, session, reply, system row and counter affects the digest."""
     items: list[dict[str, Any]] = [{"key": b"\xa3kez"}, {"value": b"\xa5valuf"}, {"revision": 6}, {"position": 2}]
     replies = [((1, [False, 7]), (2, ["LockLost: gone"])), ((1, [True, 7]), (2, ["LeaseLost: gone"]))]
     sessions: list[dict[str, Any]] = [{"sequence": 3}, {"used": 8}, *({"replies": each} for each in replies)]
     others = [
         *(digest_with([replace(ITEM, **change)]) for change in items),
         *(digest_with(sessions={5: replace(SESSION, **change)}) for change in sessions),
-        *(digest_with(kept=kept) for kept in ({"token": b"\x02"}, {"tokem": b"\x01"}, {})),
+        *(digest_with(system_rows=system_rows) for system_rows in ({"token": b"\x02"}, {"tokem": b"\x01"}, {})),
         *(digest_with(counters=counters) for counters in ((8, 4), (7, 5))),
     ]
     assert digest_with() not in (*others, digest_with([]), digest_with(sessions={6: SESSION}), digest_with(sessions={}))

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.decoding import MAX_DEPTH
-from replidict.machine.equality import equal, key_at, place, place_of
+from replidict.machine.equality import canonical_key, canonical_key_of, equal, key_at
 from tests.support.concurrency import in_threads
 
 _offsets = st.sampled_from([0, 1, 3600, -1800]).map(lambda s: dt.timezone(dt.timedelta(seconds=s)))
@@ -54,9 +54,9 @@ _values = st.recursive(
 def test_places_are_those_of_dict(left: Any, right: Any) -> None:
     """Two keys have the same place exactly if they are equal in a `dict`, and `key_at` returns the original key."""
     one, other = encode_key(left), encode_key(right)
-    assert (place(one) == place(other)) is (right in {left: 0})
-    assert place_of(left) == place(one)
-    assert key_at(place(one), one) == left
+    assert (canonical_key(one) == canonical_key(other)) is (right in {left: 0})
+    assert canonical_key_of(left) == canonical_key(one)
+    assert key_at(canonical_key(one), one) == left
 
 
 @settings(max_examples=400)
@@ -72,17 +72,17 @@ def test_values_are_equal_as_they_are_to_python(left: Any, right: Any) -> None:
 def test_a_trap_of_this_machine_makes_no_difference() -> None:
     """A program may trap operations that mix floats and `Decimal`. Its keys still have the same places (promise 5)."""
     key = encode_key(("price", Decimal("0.1")))
-    expected = place(key)
+    expected = canonical_key(key)
     with localcontext() as context:
         context.traps[FloatOperation] = True
-        assert place(key) == expected
+        assert canonical_key(key) == expected
 
 
 @pytest.mark.parametrize(("time", "hours"), [(dt.datetime.max, -5), (dt.datetime.min, 5)])
 def test_a_time_at_the_end_of_the_calendar_is_found(time: dt.datetime, hours: int) -> None:
     """A time that is out of range in UTC can be looked up like any other key."""
     key = time.replace(tzinfo=dt.timezone(dt.timedelta(hours=hours)))
-    assert place_of(key) == place(encode_key(key))
+    assert canonical_key_of(key) == canonical_key(encode_key(key))
 
 
 BY_THEIR_BYTES = [
@@ -115,12 +115,12 @@ def nest(depth: int) -> Any:
 def test_depth_is_bounded_by_a_number_alone() -> None:
     """A key can be nested as deeply as a value, and no deeper, whether it is encoded or received as bytes."""
     deepest = nest(MAX_DEPTH)
-    assert key_at(place(encode_key(deepest)), encode_key(deepest)) == deepest
+    assert key_at(canonical_key(encode_key(deepest)), encode_key(deepest)) == deepest
     with pytest.raises(EncodingError):
         encode_key(nest(MAX_DEPTH + 1))
     payload = b"\x91" + encode(deepest)
     with pytest.raises(EncodingError):
-        place(b"\xc8" + len(payload).to_bytes(2, "big") + b"\x03" + payload)
+        canonical_key(b"\xc8" + len(payload).to_bytes(2, "big") + b"\x03" + payload)
 
 
 _SETTINGS = """
@@ -209,7 +209,7 @@ def test_small_stacks_are_enough() -> None:
 
     def use() -> None:
         for value in (nest(MAX_DEPTH), nest(MAX_DEPTH - 1)):
-            assert place_of(value) == place(encode_key(value))
+            assert canonical_key_of(value) == canonical_key(encode_key(value))
         data = encode(nest(MAX_DEPTH))
         assert equal(data, encode(decode(data)))
 

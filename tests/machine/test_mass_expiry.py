@@ -67,11 +67,13 @@ def drain(log, milliseconds):
     changes = [log.tick(milliseconds)]
     while log.machine.coordination.needs_tick:
         changes.append(log.tick(milliseconds))
-    return [(len(each.rows), len(each.kept.keys() - {"clock"})) for each in changes]
+    return [(len(each.rows), len(each.system_rows.keys() - {"clock"})) for each in changes]
 
 
 def rows(log):
-    return [name for name in log.machine.kept if name.partition(":")[0] not in ("clock", "level", "token", "series")]
+    return [
+        name for name in log.machine.system_rows if name.partition(":")[0] not in ("clock", "level", "token", "series")
+    ]
 
 
 @pytest.mark.parametrize("fill", [expiring_keys, leased_keys, leases, locks, workers, delayed_jobs])
@@ -92,7 +94,7 @@ def test_leases_are_revoked_in_pieces(fill):
     log, end = filled(fill(30)), cmd.EndLeases(list(range(30)))
     while perform(log.machine, *[end] * 10)[-1] is None:
         changes = log.machine.take_changes()
-        assert 0 < len(changes.kept) <= 2 * PIECE and len(changes.rows) <= 2 * PIECE
+        assert 0 < len(changes.system_rows) <= 2 * PIECE and len(changes.rows) <= 2 * PIECE
     log.machine.take_changes()
     assert not log.map and not rows(log)
 
@@ -103,7 +105,7 @@ def test_clearing_leaves_rows_to_later_ticks(fill, clear):
     """All keys and jobs go at once. Their rows follow in pieces, also after a restart."""
     log = filled(fill(30))
     assert log.perform(clear) == 30
-    assert not log.changes.kept
+    assert not log.changes.system_rows
     for _ in range(2):
         state = log.machine.coordination
         assert (log.map, state.clock.deadlines, state.queues.count("s/")) == ({}, 0, 0)

@@ -194,7 +194,7 @@ def test_an_ordinary_job_has_no_row() -> None:
     for priority in (0, 1, 0):
         log.perform(cmd.PutJob(PREFIX, encode(0), priority, 0))
     log.machine.take_changes()
-    assert [name for name in log.machine.kept if name.startswith("job:")] == ["job:2"]
+    assert [name for name in log.machine.system_rows if name.startswith("job:")] == ["job:2"]
 
 
 def test_a_stream_keeps_the_newest_and_never_repeats_a_number() -> None:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from replidict.errors import HistoryLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
-from replidict.machine.equality import place, place_of
+from replidict.machine.equality import canonical_key, canonical_key_of
 from replidict.machine.outcomes import KeyChange
 from replidict.machine.state_machine import StateMachine
 from replidict.node.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest
@@ -27,7 +27,7 @@ KEYS: list[Hashable] = ["a", "ab", "abc", "b", "", 1, True, 1.0, b"a", ("a", 1)]
 INTERESTS = [
     Interest(),
     *(Interest(prefix=prefix) for prefix in ("", "a", "ab", "b")),
-    *(Interest(key=frozenset((place_of(key),))) for key in ("a", "abc", 1, b"a", ("a", 1))),
+    *(Interest(key=frozenset((canonical_key_of(key),))) for key in ("a", "abc", 1, b"a", ("a", 1))),
 ]
 
 Told = tuple[str, Any, Any, Any]  # kind, key, value, previous
@@ -108,7 +108,7 @@ class World:
     def lost(self, interest: Interest, revision: int) -> bool:
         """Whether a change that this interest covers was dropped after this revision."""
         return any(
-            told is None or any(interest.covers(place_of(key)) for _, key, _, _ in told)
+            told is None or any(interest.covers(canonical_key_of(key)) for _, key, _, _ in told)
             for told in self.model.told[revision + 1 : self.history.oldest + 1]
         )
 
@@ -143,7 +143,7 @@ class Reader:
             return True
         assert not lost, f"{self.interest} at {self.last}: the loss was not reported"
         wanted = (
-            (revision, [told for told in all_told or () if self.interest.covers(place_of(told[1]))])
+            (revision, [told for told in all_told or () if self.interest.covers(canonical_key_of(told[1]))])
             for revision, all_told in enumerate(world.model.told)
             if revision > self.last and revision <= world.history.newest
         )
@@ -302,7 +302,7 @@ def test_watchers_of_other_keys_do_not_slow_down_a_large_removal() -> None:
     interests = [*(Interest(prefix=each) for each in ("a", "a/2", "b")), Interest(key=frozenset(("a/1",)))]
     readers = [Reader(world, each, 100) for each in (*interests, Interest(key=frozenset(("b",))))]
     assert not any(reader.read() for reader in readers)
-    with mock.patch("replidict.node.watch_history.place", wraps=place) as looked_at:
+    with mock.patch("replidict.node.watch_history.canonical_key", wraps=canonical_key) as looked_at:
         world.batch([cmd.DeletePrefix("a/")])
     assert [reader.woken for reader in readers] == [True, True, False, True, False] and looked_at.call_count == 3
 

@@ -26,11 +26,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 def state_digest(machine: StateMachine) -> bytes:
     """Return a digest of the whole state."""
-    kept = {**machine.kept, **machine._changes.kept, **machine.coordination.changed_rows}
+    system_rows = {**machine.system_rows, **machine._changes.system_rows, **machine.coordination.changed_rows}
     state = (
         machine.revision, machine.next_position, list(machine.items), list(machine.items.values()),
         list(machine.sessions.items()), machine.level,
-        sorted((name, data) for name, data in kept.items() if data is not None),
+        sorted((name, data) for name, data in system_rows.items() if data is not None),
     )  # fmt: skip
     return hashlib.blake2b(_encode(state), digest_size=8).digest()
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import BatchApplied, KeyChange, Outcome
 from replidict.machine.transactions import incremented
 from replidict.node.watch_history import Interest
@@ -52,7 +52,7 @@ class WatchChecks:
                 operation = operation.operation
             if isinstance(operation, cmd.EndLeases):
                 leased = [each for each in ended if each.revision == len(self.truth) and each.previous == LEASED]
-                told = [self._removed(place(each.key)) for each in leased] or None
+                told = [self._removed(canonical_key(each.key)) for each in leased] or None
             else:
                 told = self._done(operation, result)
             if told is not None:
@@ -67,7 +67,7 @@ class WatchChecks:
         """Record the next revisions, as long as they are expiries. `CoordinationChecks` makes sure that none is
         early."""
         while keys := [each.key for each in events if each.revision == len(self.truth) and each.kind == "expire"]:
-            self.truth.append([self._removed(place(key), "expire") for key in keys])
+            self.truth.append([self._removed(canonical_key(key), "expire") for key in keys])
 
     def _done(self, operation: cmd.Operation, result: cmd.Result) -> list[Told] | None:
         """Return the changes made by an operation with this result, or None if it changed nothing."""
@@ -81,9 +81,9 @@ class WatchChecks:
             case cmd.CompareAndSet(key, _, value) | cmd.Replace(key, value, _):
                 return [self._set(key, value)]
             case cmd.SetDefault(key, value):
-                return [self._set(key, value)] if place(key) not in self._items else None
+                return [self._set(key, value)] if canonical_key(key) not in self._items else None
             case cmd.Delete(key) | cmd.Pop(key):
-                return [self._removed(place(key))]
+                return [self._removed(canonical_key(key))]
             case cmd.PopItem():
                 return [self._removed(next(reversed(self._items)))]
             case cmd.Clear():
@@ -105,7 +105,7 @@ class WatchChecks:
         told = []
         for each in writes:
             write = each.operation if isinstance(each, cmd.Expiring) else each
-            key = place(write.key)
+            key = canonical_key(write.key)
             if isinstance(write, cmd.Put | cmd.Rewrite):
                 told.append(self._set(write.key, write.value))
             elif isinstance(write, cmd.Increment):
@@ -117,7 +117,7 @@ class WatchChecks:
         return told
 
     def _set(self, encoded: bytes, value: bytes) -> Told:
-        key = place(encoded)
+        key = canonical_key(encoded)
         stored, previous = self._items.get(key, (encoded, None))
         self._items[key] = (stored, value)
         return "set", stored, value, previous
@@ -144,7 +144,7 @@ class WatchChecks:
                 raise Violation("watch", f"{who} went from {last} on to {revision}, and was never told {events}")
 
     def _of(self, interest: Interest, revision: int) -> list[Told]:
-        return [told for told in self.truth[revision] if interest.covers(place(told[1]))]
+        return [told for told in self.truth[revision] if interest.covers(canonical_key(told[1]))]
 
     def markers(self) -> Counter[str]:
         """Return how many commands set each value, by the value's marker."""

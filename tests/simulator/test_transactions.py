@@ -11,7 +11,7 @@ import pytest
 
 from replidict.api.transaction import Commit, TransactionState
 from replidict.machine import transactions
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.key_map import KeyMap
 from tests.simulator.bank import simulate_bank
 from tests.support.history import Operation
@@ -46,7 +46,7 @@ def without_the_whole(state: TransactionState) -> Commit:
 
 
 def by_presence(op: Any, items: Mapping[Any, Any], revision: int) -> list[bytes] | None:
-    changed = [key for key, seen in op.checks if (seen is None) is not (items.get(place(key)) is None)]
+    changed = [key for key, seen in op.checks if (seen is None) is not (items.get(canonical_key(key)) is None)]
     return changed if changed or op.whole not in (None, revision) else None
 
 

@@ -17,7 +17,7 @@ from collections.abc import Hashable, Sequence
 from functools import partial
 
 from replidict.errors import HistoryLost
-from replidict.machine.equality import place
+from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import KeyChange
 from replidict.node.local_node import LocalNode
 from replidict.node.watch_history import Cursor, Interest
@@ -130,7 +130,7 @@ class Watcher:
         self._checks.told(self.name, self.interest, self.revision, revision, changes)
         self.told += 1
         for change in changes:
-            key, value, previous = place(change.key), change.value, change.previous
+            key, value, previous = canonical_key(change.key), change.value, change.previous
             if self._state.get(key) != previous:
                 raise Violation(
                     "watch", f"{self.name} is told {previous!r} was before, and has {self._state.get(key)!r}"

@@ -115,7 +115,7 @@ def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
         one.put("k", 2)
         one.store.flush()
     with rig(tmp_path) as again:
-        assert (again.machine.level, again.machine.kept) == (1, {})
+        assert (again.machine.level, again.machine.system_rows) == (1, {})
         assert again.store.format.number == 2
         assert again.content() == {"k": 2}
 
@@ -167,7 +167,7 @@ def test_each_level_has_a_format_that_the_one_before_refuses(tmp_path: Path, lar
 
 def keep(one: Rig, **rows: bytes | None) -> None:
     """Let the next entry change rows of the table `kept`."""
-    one.machine._changes.kept.update(rows)
+    one.machine._changes.system_rows.update(rows)
     one.put("beside", len(rows))
 
 
@@ -179,16 +179,16 @@ def test_named_rows_survive_a_restart(tmp_path: Path) -> None:
         keep(one, a=b"4", b=None)
         one.store.flush()
         keep(one, c=None, d=b"5")
-        expected = dict(one.machine.kept)
+        expected = dict(one.machine.system_rows)
         assert expected == {"level": b"\x02", "a": b"4", "d": b"5"}
     with rig(tmp_path) as again:
-        assert again.machine.kept == expected
+        assert again.machine.system_rows == expected
         keep(again, **{f"row{number}": b"x" for number in range(1000)})
     with rig(tmp_path) as again:
-        assert len(again.machine.kept) == 1003
-        keep(again, **dict.fromkeys(again.machine.kept))
+        assert len(again.machine.system_rows) == 1003
+        keep(again, **dict.fromkeys(again.machine.system_rows))
     with rig(tmp_path) as again:
-        assert again.machine.kept == {} and again.machine.level == 1
+        assert again.machine.system_rows == {} and again.machine.level == 1
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_a_snapshot_has_the_format_of_its_source(tmp_path: Path, mine: int, thei
         made = source.snapshot(tmp_path / "snapshot")
         assert made.format == theirs
         target.install(made)
-        assert target.machine.kept == source.machine.kept
+        assert target.machine.system_rows == source.machine.system_rows
         assert target.machine.level == source.machine.level == theirs
         assert format_of(target.file) == max(mine, theirs)
         expected = target.everything()
@@ -266,13 +266,13 @@ def test_a_restored_backup_goes_on_at_its_level(tmp_path: Path) -> None:
         source.store.flush()
         origin = schema.Origin("c", "n", "local", "2026-01-01")
         snapshot.copy(source.store.uri, tmp_path / "backup", origin)
-        expected = dict(source.machine.kept)
+        expected = dict(source.machine.system_rows)
     restore(tmp_path / "backup", tmp_path / "restored", "local")
     assert format_of(tmp_path / "restored" / FILE_NAME) == 2 * LEVEL - 2
     with rig(tmp_path / "restored") as again:
         assert again.content() == {"k": "x" * 100_000, "beside": 1}
-        assert again.machine.kept.pop("token") > b"", "tokens of locks go on above all that were granted"
-        assert again.machine.kept == expected
+        assert again.machine.system_rows.pop("token") > b"", "tokens of locks go on above all that were granted"
+        assert again.machine.system_rows == expected
         assert again.machine.level == 2
 
 

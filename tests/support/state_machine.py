@@ -64,13 +64,13 @@ def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine
     """Return a new machine with the state of `machine`. With `order`, sessions and named rows are shuffled first."""
     again = StateMachine(DEFAULT_CODEC)
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
-    sessions, kept = list(machine.sessions.items()), list(machine.kept.items())
+    sessions, system_rows = list(machine.sessions.items()), list(machine.system_rows.items())
     if order is not None:
         order.shuffle(sessions)
-        order.shuffle(kept)
+        order.shuffle(system_rows)
     again.load(
         rows, sessions, index=machine.applied_index, revision=machine.revision,
-        next_position=machine.next_position, kept=kept,
+        next_position=machine.next_position, system_rows=system_rows,
     )  # fmt: skip
     return again
 
