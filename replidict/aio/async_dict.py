@@ -416,7 +416,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         core = self._core
         if not snapshot:  # the watch needs the current revision, so it waits like a plain read
             core.await_loaded()
-        if core.node.copied:
+        if core.node.is_readable:
             warn_of_pattern(core.keyspace, key, prefix)
         return Watch(self._driver, key, prefix, after, snapshot, resync)
 

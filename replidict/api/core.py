@@ -120,7 +120,7 @@ class DictCore(Generic[K, V]):
     def owning(cls, host: Host, codec: Codec, options: Options, timeout: float) -> DictCore[K, V]:
         """Return the core of a newly opened dict. The host is closed when the core is garbage-collected."""
         core = cls(host, codec, options, timeout)
-        core.node.patience = timeout
+        core.node.timeout = timeout
         # When the interpreter exits, `open_node` and `shared_node` close all nodes that are still open.
         weakref.finalize(core, host.close_unreferenced).atexit = False
         return core
@@ -157,7 +157,7 @@ class DictCore(Generic[K, V]):
             is_fresh = is_current(node)
         else:
             is_fresh = max_staleness is None or is_recent(node, seconds_of(max_staleness, "max_staleness"))
-        if is_fresh and node.copied:
+        if is_fresh and node.is_readable:
             return None
         return partial(Waiter.until_readable if is_fresh else Waiter.read_barrier, seconds=seconds)
 

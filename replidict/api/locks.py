@@ -222,8 +222,8 @@ def acquire(
     node = waiter.node
     if in_node_thread():
         raise waits_for_itself(NotCommitted, f"the lock {spec.name!r} was not requested, and is not held")
-    if not node.copied:
-        yield from waiter.until_loaded(node.patience)
+    if not node.is_readable:
+        yield from waiter.until_loaded(node.timeout)
     deadline = None if seconds is None else node.clock() + seconds
     while True:
         request = node.locks.request(spec, waiter.wake)

@@ -1530,7 +1530,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         `replidict recover`, the revision jumps to a number far above all earlier ones.
         """
         node = self._core.node
-        if not node.copied:
+        if not node.is_readable:
             node.await_copy()
         return node.machine.shown_revision
 
@@ -1743,7 +1743,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     @override
     def __repr__(self) -> str:
         host = self._host
-        if not self._core.node.copied:
+        if not self._core.node.is_readable:
             state = "not up to date yet"
         elif self._core.node.failure is None:
             items = self._machine.copy()

@@ -35,11 +35,11 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
     """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
     become part of it. Does nothing if the prefix already has a stream or queue."""
     node = waiter.node
-    if not node.copied:
-        yield from waiter.until_loaded(node.patience)
+    if not node.is_readable:
+        yield from waiter.until_loaded(node.timeout)
     if prefix in node.machine.coordination.queues.series:
         return
-    yield from waiter.until_readable(node.patience)
+    yield from waiter.until_readable(node.timeout)
     revision, found = pairs_in_order(node.machine, prefix, None, 1)
     adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16)
     try:

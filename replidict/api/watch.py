@@ -226,7 +226,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
         looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
         # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
-        if not looking.done() and not (yield None if self._node.copied else seconds):
+        if not looking.done() and not (yield None if self._node.is_readable else seconds):
             return False
         if looking.done():
             self._looking = None

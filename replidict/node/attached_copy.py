@@ -308,7 +308,7 @@ class AttachedCopy(LocalNode):
         )
 
     def await_report(self) -> None:
-        """Wait until the node has reported its status, for at most `patience` seconds.
+        """Wait until the node has reported its status, for at most `timeout` seconds.
 
         Raises `ReplidictError` if no report arrives in time. If this copy has stopped, raises the error that stopped
         it.
@@ -316,8 +316,8 @@ class AttachedCopy(LocalNode):
         if in_node_thread():
             raise waits_for_itself(ReplidictError, "the node has not reported its status yet")
         self._wake()
-        if not self.engine.reported.wait(self.patience):
-            raise self.copy_timeout(self.patience)
+        if not self.engine.reported.wait(self.timeout):
+            raise self.copy_timeout(self.timeout)
         if self.failure is not None:
             raise_copy(self.failure)
 
@@ -338,7 +338,7 @@ class AttachedCopy(LocalNode):
             changed |= {"is_leader": False, "leader": None, "connected": ()}
         if self.failure is not None:
             changed["role"] = "stopped"
-        if self.copied:
+        if self.is_readable:
             changed |= {
                 "commit_index": max(standing.status.commit_index, machine.applied_index),
                 "applied_index": machine.applied_index,
@@ -433,7 +433,7 @@ class AttachedCopy(LocalNode):
         self.stuck = stuck
 
     def _hello(self) -> msg.Attach:
-        if not self.copied:
+        if not self.is_readable:
             return msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=True)
         host, leases = self.engine, list(self.leases.held)
         return msg.Attach(
@@ -482,7 +482,7 @@ class AttachedCopy(LocalNode):
     def _apply(self, first: int, commands: list[bytes]) -> None:
         """Apply entries that the host has sent (rule 1)."""
         machine = self.machine
-        if first != machine.applied_index + 1 or not self.copied:
+        if first != machine.applied_index + 1 or not self.is_readable:
             raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
         for index, command in enumerate(commands, first):
             outcome = machine.apply(index, command)
@@ -493,7 +493,7 @@ class AttachedCopy(LocalNode):
 
     def _load(self) -> None:
         state, machine = self._state, self.machine
-        if state is None or (self.copied and state.index < machine.applied_index):
+        if state is None or (self.is_readable and state.index < machine.applied_index):
             raise WireError("protocol", "a state that is older than this copy")
         machine.load(
             self._rows,
@@ -506,7 +506,7 @@ class AttachedCopy(LocalNode):
         self._state, self._rows = None, []
         self.on_snapshot_installed()
         self._report()  # the host keeps all log entries after this state until it gets this report
-        if not self.copied:
+        if not self.is_readable:
             self.show_copy()
 
     def _report(self) -> None:

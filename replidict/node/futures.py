@@ -125,7 +125,7 @@ class _WriteFuture(Future[Any]):
     def __del__(self) -> None:
         outcome = getattr(self, "_outcomes", {}).get("it")  # missing if `__init__` raised
         if isinstance(outcome, ReplidictError) and not self._asked:
-            self._futures.unheard.append(outcome)
+            self._futures.unchecked.append(outcome)
             self._futures.answered.put(None)
 
 
@@ -137,7 +137,7 @@ class Futures:
         self.node = node
         self.answered: SimpleQueue[_WriteFuture | None] = SimpleQueue()
         """Futures whose writes have been answered. A None in the queue just wakes the thread."""
-        self.unheard: deque[ReplidictError] = deque()
+        self.unchecked: deque[ReplidictError] = deque()
         """The errors of failed writes whose futures were dropped before anyone retrieved the result."""
         self._under_way: deque[_WriteFuture] = deque()
         self._log_throttle = LogThrottle(node.engine.address)
@@ -164,7 +164,7 @@ class Futures:
         assert future.write is not None
         self.node.proposals.submit(future.write)
         self._under_way.append(future)
-        # Check `_idle` only after adding the future, because `_patience` sets it before it looks for futures.
+        # Check `_idle` only after adding the future, because `_next_timeout` sets it before it looks for futures.
         if self._idle:
             self.answered.put(None)  # wake the thread: there is a deadline now
         return future
@@ -190,8 +190,8 @@ class Futures:
             logger.warning("%s: a callback of a future is not done yet", self.node.engine.address)
 
     def _log_unchecked_errors(self) -> None:
-        while self.unheard:
-            text = f"a submitted write has failed, and nobody asked for its result: {self.unheard.popleft()}"
+        while self.unchecked:
+            text = f"a submitted write has failed, and nobody asked for its result: {self.unchecked.popleft()}"
             self._log_throttle.log("submitted writes", clock(), text)
         self._log_throttle.tick(clock())
 
@@ -199,7 +199,7 @@ class Futures:
         while True:
             self._log_unchecked_errors()
             try:
-                future = self.answered.get(timeout=self._patience())
+                future = self.answered.get(timeout=self._next_timeout())
             except Empty:
                 self._expire()
                 continue
@@ -210,7 +210,7 @@ class Futures:
             del future  # otherwise its result would stay in memory until the next future is done
         self._log_unchecked_errors()
 
-    def _patience(self) -> float | None:
+    def _next_timeout(self) -> float | None:
         """Return how long to wait for the next answer, or None if no write is in flight."""
         self._idle = True
         under_way = self._under_way

@@ -105,7 +105,7 @@ class LocalNode(ABC):
     clock: Callable[[], float]
     """The clock that callers use for their timeouts, in seconds."""
 
-    patience = 10.0
+    timeout = 10.0
     """How long a plain read waits for the copy to become readable, in seconds."""
 
     def __init__(
@@ -127,7 +127,7 @@ class LocalNode(ABC):
         self._wake = wake
         self._calls: deque[Call[Any]] = deque()
         self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
-        self.copied = True
+        self.is_readable = True
         """Whether the copy may be read. False while the copy may be older than data that readers have already seen."""
 
     # -- any thread ---------------------------------------------------------------------------------------------------
@@ -142,9 +142,9 @@ class LocalNode(ABC):
         `reads`, the function does not run until the copy may be read.
         """
         call = Call(function, done)
-        if reads and not self.copied:
+        if reads and not self.is_readable:
             self._held_calls.append(call)
-            if self.copied:  # check again, because `show_copy` sets `copied` before it empties the queue
+            if self.is_readable:  # check again, because `show_copy` sets `is_readable` before it empties the queue
                 self._release_calls()
         else:
             self._calls.append(call)
@@ -167,14 +167,14 @@ class LocalNode(ABC):
         return call.result()
 
     def await_copy(self, seconds: float | None = None) -> None:
-        """Wait until the copy may be read, for at most `seconds`, or `patience` by default.
+        """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
 
         Raises `ReplidictError` if the wait times out. If the node has stopped, raises the error that stopped it.
         """
-        if not self.copied:
+        if not self.is_readable:
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
-            seconds = self.patience if seconds is None else seconds
+            seconds = self.timeout if seconds is None else seconds
             done = WaitLock()
             done.acquire()
             self.call(lambda: None, done.release, reads=True)
@@ -240,7 +240,7 @@ class LocalNode(ABC):
         """Make every call and every read raise this error from now on."""
         self.failure = failure
         self.machine.withhold(partial(raise_copy, failure))
-        self.copied = True  # so that no reader waits any more
+        self.is_readable = True  # so that no reader waits any more
 
     # -- the node's thread --------------------------------------------------------------------------------------------
 
@@ -274,13 +274,13 @@ class LocalNode(ABC):
 
     def withhold_copy(self) -> None:
         """Make readers wait until `show_copy` is called."""
-        self.copied = False
+        self.is_readable = False
         self.machine.withhold(self._shown_copy)
 
     def show_copy(self) -> None:
         """Let readers use the copy."""
         self.machine.reveal()
-        self.copied = True
+        self.is_readable = True
         self._release_calls()
 
     def _shown_copy(self) -> dict[Any, Any]:

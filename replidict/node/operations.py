@@ -74,7 +74,7 @@ def write_if_unchanged(
     """
     node = waiter.node
     deadline, newer = node.clock() + seconds, False
-    if first is not None or not node.copied:  # `look` would wait until the copy can be read
+    if first is not None or not node.is_readable:  # `look` would wait until the copy can be read
         result = yield from waiter.write(first or nothing, seconds)
         if isinstance(result, list):
             return result, None  # type: ignore[return-value]  # there is no answer
@@ -325,7 +325,7 @@ class Operations(Generic[K, V]):
         The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
         next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
         """
-        item = self._keyspace.map.find(key) if self._node.copied else None
+        item = self._keyspace.map.find(key) if self._node.is_readable else None
         return None if item is None else item.value
 
     def _last(self) -> tuple[Prepared, tuple[Any, Any]]:

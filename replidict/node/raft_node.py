@@ -237,7 +237,7 @@ class RaftNode(LocalNode, EngineListener):
                 history.follow()
             if self.machine.coordination.clock.deadlines or self.reads.ahead:
                 self._hide_expired()
-            if not self.copied and self._is_as_new():
+            if not self.is_readable and self._is_as_new():
                 self.show_copy()
             if self.reads.confirmed:
                 self.reads.release()

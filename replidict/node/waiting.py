@@ -89,19 +89,19 @@ class Waiter(ABC):
                 if not (yield from answer.wait(seconds)):
                     if read.cluster_ms:
                         raise still_expiring(seconds)
-                    raise not_current(node, seconds) if node.copied or not seconds else node.copy_timeout(seconds)
+                    raise not_current(node, seconds) if node.is_readable or not seconds else node.copy_timeout(seconds)
             finally:
                 read.abandoned = True
             if read.error is not None:
                 raise_copy(read.error)
-        if not node.copied:
+        if not node.is_readable:
             yield from self.until_readable(max(deadline - node.clock(), 0.0))
 
     def until_readable(self, seconds: float) -> Steps[None]:
         """Wait until the node's copy can be read, for at most `seconds`. Raises the same errors as
         `LocalNode.await_copy`, with which plain reads block."""
         node = self.node
-        if not node.copied:
+        if not node.is_readable:
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
             shown = Pending(self)
@@ -120,7 +120,7 @@ class Waiter(ABC):
 def is_loading(node: LocalNode) -> bool:
     """Whether this is an attached process that has not received its copy yet. Until it has, the process knows neither
     the node's address nor its revision. A member loads its copy when it is opened."""
-    return not node.copied and isinstance(node, AttachedCopy)
+    return not node.is_readable and isinstance(node, AttachedCopy)
 
 
 class Pending:

@@ -351,7 +351,7 @@ class AttachedProcesses:
                 if process.status is not None and not process.connection.full:
                     process.connection.send(process.status)
                     process.status = None
-                if self._node.copied:
+                if self._node.is_readable:
                     self._send_log(process)
         self._keep_log()
 

@@ -199,7 +199,7 @@ class OpenNode:
             log_retain = 0 if security is None and not shared else options.log_retain
             store = self._open_store(settings, join, log_retain, cleanup)
             network = NoTransport if security is None else _network(store.identity, settings, security, cleanup)
-            self.node = self.bare_node = RaftNode(
+            self.node = RaftNode(
                 store,
                 codec=codec,
                 options=options,

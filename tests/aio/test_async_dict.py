@@ -543,7 +543,7 @@ async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> N
     """A candidate in an attached process waits for the copy for longer than plain reads do."""
     with alone(tmp_path / "d", "attached") as d:
         node = d._host.node
-        node.patience = 0.01
+        node.timeout = 0.01
         node.call_and_wait(node.withhold_copy)
         async with d.aio.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:
             await asyncio.wait([candidate._task], timeout=0.1)

@@ -681,7 +681,7 @@ def test_pop_has_one_timeout() -> None:
     machine.apply(1, cmd.encode(cmd.OpenSession(b"")))
     machine.apply(2, cmd.encode(cmd.Batch(1, 1, 0, [cmd.Put(encode_key("a"), encode_key(1))])))
     for call in ("pop", "popitem"):
-        operations = operations_of(QUICK, lambda: now[0], machine=machine, copied=True)
+        operations = operations_of(QUICK, lambda: now[0], machine=machine, is_readable=True)
         steps = operations.pop("a", 5.0) if call == "pop" else operations.popitem(5.0)
         assert next(steps)[1] == 5.0
         now[0] += 3
@@ -692,7 +692,7 @@ def test_a_copy_that_can_not_be_read_holds_up_no_write() -> None:
     """With the program's own codec, a write doesn't wait until the node's copy can be read, which would block an event
     loop. It waits for an answer, with its timeout."""
     own: Any = SimpleNamespace(encode=DEFAULT_CODEC.encode, decode=lambda data: DEFAULT_CODEC.decode(data))
-    operations = operations_of(QUICK, codec=own, copied=False)
+    operations = operations_of(QUICK, codec=own, is_readable=False)
     calls: list[Any] = [
         operations.pop("a", 5.0),
         operations.popitem(5.0),

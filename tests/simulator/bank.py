@@ -87,7 +87,7 @@ class Teller:
         machine = self._machine
         if self.stopped or machine.node is None or machine.incarnation != incarnation:
             return
-        if machine.paused or not machine.node.copied:  # a read would have to wait
+        if machine.paused or not machine.node.is_readable:  # a read would have to wait
             self._later()
             return
         self._count += 1

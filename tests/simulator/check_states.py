@@ -94,7 +94,7 @@ class StateChecks:
         """Check that plain reads on a node never go back, even after a restart."""
         node = machine.node
         assert node is not None
-        if node.copied:
+        if node.is_readable:
             revision, before = node.machine.revision, self._shown.get(machine.disk.node_id, 0)
             if revision < before:
                 raise Violation("plain reads", f"{machine.address} shows revision {revision} after {before}")

@@ -161,7 +161,7 @@ class SimulatedNode(RaftNode):
     @override
     def await_copy(self, seconds: float | None = None) -> None:
         """Raise an error instead of waiting, because only coroutines can wait in a simulation."""
-        if not self.copied:
+        if not self.is_readable:
             raise self.copy_timeout(0.0)
         super().await_copy(seconds)
 

@@ -353,7 +353,7 @@ class Program:
             self._world.loop, lambda: self._machine.paused, self._judge
         )
         begin = partial(self._begin, self._loop)
-        if node.copied:
+        if node.is_readable:
             begin()
         else:  # don't start before the copy can be read, because the workload's plain reads can't wait for it
             node.call(lambda: None, lambda: self._world.loop.after(0.0, begin), reads=True)
