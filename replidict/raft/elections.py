@@ -337,7 +337,7 @@ class Superseded:
         self._state, self._elections = state, elections
         self._notified_at = self._since = float("-inf")
 
-    def hear(self, notice: SupersedeRequest) -> None:
+    def on_notice(self, notice: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.
 
         Raises `ReplidictError` if this node has a leader or does not trust the founder. If this node must stop, raises

@@ -314,7 +314,8 @@ class Follower:
         now = state.clock()
         if now - self._reassured_at >= state.options.heartbeat and not self._outbox.held:
             self._reassured_at = now
-            reply = AppendReply(state.term, True, 0, stamp=now, disk_full=not state.store.has_room())
+            full = not state.store.has_room()
+            reply = AppendReply(state.term, True, 0, stamp=now, disk_full=full, fitness=state.fitness)
             self._outbox.send_after_commit(peer, reply)
 
     def on_commit_to(self, peer: Peer, message: CommitTo) -> None:

@@ -482,7 +482,7 @@ class RequestHandler:
         notice = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
         _check_id("successor", notice.successor)
         _check_id("node_id", notice.node_id)
-        self._node.call_and_wait(lambda: self._node.engine.superseded.hear(notice))
+        self._node.call_and_wait(lambda: self._node.engine.superseded.on_notice(notice))
 
     # -- backups ------------------------------------------------------------------------------------------------------
 

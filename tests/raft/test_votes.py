@@ -191,7 +191,7 @@ def answer(a: Parts, directory: Path, timeline: str, **other: Any) -> str:
         if what != ".":
             refusal = ""
             try:
-                superseded.hear(word)
+                superseded.on_notice(word)
             except ReplidictError as error:
                 refusal = str(error)
     return refusal

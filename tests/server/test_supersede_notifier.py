@@ -150,7 +150,7 @@ def test_an_old_member_with_long_answers(
         asked.append(said)
         raise ReplidictError(f"no. {len(asked)}\nforged " + "x" * 1_000_000)
 
-    host_of(mad).node.engine.superseded.hear = answer  # type: ignore[method-assign]
+    host_of(mad).node.engine.superseded.on_notice = answer  # type: ignore[method-assign]
     monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     old.open(0)
     wait_until(lambda: len(asked) > 50, "it was asked and answered")
