@@ -278,8 +278,8 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
 def transaction_of(body: bytes) -> TransactionBody:
     """Parse the body of a transaction request. Raises `Problem` if it is invalid."""
     try:
-        said = json.loads(body, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_finite)
-        asked = msgspec.convert(said, TransactionBody)
+        decoded = json.loads(body, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_finite)
+        asked = msgspec.convert(decoded, TransactionBody)
     except (ValueError, RecursionError) as error:  # msgspec's and json's errors are ValueErrors
         raise Problem("bad-argument", f"the body is not a valid transaction: {error}") from None
     for key in (part.key for part in (*asked.compare, *asked.operations)):

@@ -494,7 +494,7 @@ class Directory:
         try:
             with new_database(born) as db:
                 schema.create(db)
-                write_founding_facts(db, address, beginning)
+                write_initial_metadata(db, address, beginning)
                 if fill is not None:
                     fill(db)
             sync(born)
@@ -596,10 +596,10 @@ def _write_atomically(path: Path, text: str) -> None:
         remove(made)
 
 
-def write_founding_facts(db: sqlite3.Connection, address: str, beginning: InitialState) -> None:
+def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: InitialState) -> None:
     """Write the first rows of a new node's table `fact`, such as its identity, its vote and its members."""
     known = named_among([*beginning.members.voters, *beginning.members.learners], address)
-    facts = {
+    metadata = {
         "identity": schema.Identity(beginning.cluster_id, beginning.node_id, known),
         "vote": schema.Vote(),
         "applied": schema.Applied(),
@@ -607,7 +607,7 @@ def write_founding_facts(db: sqlite3.Connection, address: str, beginning: Initia
         "members": beginning.members,
         "pins": schema.Pins({}),
     }
-    schema.put_facts(db, facts)
+    schema.put_metadata(db, metadata)
 
 
 def private(path: str, flags: int) -> int:

@@ -155,13 +155,13 @@ def inspect(path: Path, last: int = 0) -> Inspected:
                 mark = HighWaterMark(path / "mark", os.O_RDONLY)
                 ends.callback(mark.close)
             db = ends.enter_context(closing(sqlite3.connect(_readable(file, ends), uri=True, isolation_level=None)))
-            facts = schema.read_facts(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
+            metadata = schema.read_metadata(db.execute("SELECT name, data FROM fact NOT INDEXED WHERE name != 'pins'"))
             number = schema.format_of(db)
             if number > schema.LATEST:  # a newer release wrote it: read it as if it had format 1
                 number = schema.FIRST
-            first, last_index, last_term, committed, entries = _log(db, number, facts["log_start"], last)
-            committed = max(committed, facts["applied"].index)
-            settled, between = _configurations(db, facts["members"], committed)
+            first, last_index, last_term, committed, entries = _log(db, number, metadata["log_start"], last)
+            committed = max(committed, metadata["applied"].index)
+            settled, between = _configurations(db, metadata["members"], committed)
             level = _level(db, committed)
             machine = StateMachine(DEFAULT_CODEC)
             damage = damage or _damage(db, file, mark, machine)
@@ -169,11 +169,11 @@ def inspect(path: Path, last: int = 0) -> Inspected:
     except (KeyError, *directory.FAILURES) as error:
         raise StorageError(damage or f"{file}: can't be read: {error}") from error
     return Inspected(
-        path, facts["identity"], facts["vote"], facts["applied"], (settled, *between)[-1], settled, between,
+        path, metadata["identity"], metadata["vote"], metadata["applied"], (settled, *between)[-1], settled, between,
         first, last_index, last_term, committed, entries,
         written, sizes[0], sizes[1], level, machine.digested[1] or None, damage,
         read_note(note) if note.exists() else None, mark is not None, is_unsynced(path),
-        facts.get("recovered"),
+        metadata.get("recovered"),
     )  # fmt: skip
 
 
@@ -225,9 +225,9 @@ def _configurations(
     """Return the last configuration that is known to be committed, and the later ones in the log."""
     between: list[schema.Members] = []
     for index, command in db.execute("SELECT idx, command FROM log WHERE idx > ? ORDER BY idx", (settled.index,)):
-        said = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
-        if isinstance(said, cmd.Configuration):
-            members = schema.Members(index, said.voters, said.learners, said.node_ids, said.readers)
+        decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
+        if isinstance(decoded, cmd.Configuration):
+            members = schema.Members(index, decoded.voters, decoded.learners, decoded.node_ids, decoded.readers)
             if index <= committed:
                 settled = members
             else:
@@ -239,11 +239,11 @@ def _level(db: sqlite3.Connection, committed: int) -> int:
     """Return the cluster's feature level, according to the state table and the committed entries in the log."""
     if db.execute("SELECT 1 FROM sqlite_schema WHERE name = 'kept'").fetchone() is None:
         return 1
-    kept = db.execute("SELECT data FROM kept WHERE name = 'level'").fetchone()
-    levels = [1 if kept is None else msgspec.msgpack.decode(kept[0], type=int)]
+    row = db.execute("SELECT data FROM kept WHERE name = 'level'").fetchone()
+    levels = [1 if row is None else msgspec.msgpack.decode(row[0], type=int)]
     for index, command in db.execute("SELECT idx, command FROM log WHERE idx <= ?", (committed,)):
-        if cmd.raises_level(command) and isinstance(said := cmd.decode_at(index, command), cmd.RaiseLevel):
-            levels.append(said.level)
+        if cmd.raises_level(command) and isinstance(decoded := cmd.decode_at(index, command), cmd.RaiseLevel):
+            levels.append(decoded.level)
     return max(levels)
 
 
@@ -409,7 +409,7 @@ class Survivors:
         index, term = chosen.last_index + 1, max(chosen.vote.term, chosen.last_term) + 1
         alone = cmd.Configuration([new.address], [], {new.address: new.node_id})
         added = [cmd.encode(alone)]
-        facts = {
+        metadata = {
             "identity": new,
             "vote": schema.Vote(term, None, chosen.vote.cuts),
             "members": schema.Members(index, alone.voters, [], alone.node_ids),
@@ -425,12 +425,12 @@ class Survivors:
                     (at, term, each, last, schema.log_crc(at, term, each, last)) for at, each in enumerate(added, index)
                 ]
                 schema.put(db, *schema.PUT_LOG, rows)
-                schema.put_facts(db, facts | {"recovered": msgspec.structs.replace(recovered, last_index=last)})
-                kept = undo.pop_all()
+                schema.put_metadata(db, metadata | {"recovered": msgspec.structs.replace(recovered, last_index=last)})
+                rollback = undo.pop_all()
                 try:
                     db.execute("COMMIT")
                 except sqlite3.Error:
-                    kept.close()
+                    rollback.close()
                     raise
             except sqlite3.Error as error:
                 raise StorageError(

@@ -66,7 +66,7 @@ class Applied(msgspec.Struct, frozen=True, array_like=True):
     """The digest of the state, or empty bytes if it was not computed. It is computed when the tables are brought up to
     date, for example when the node is closed."""
 
-    kept: int | None = None
+    system_rows: int | None = None
     """The number of rows in the table `kept`, or None if release 0.1.0 wrote the file."""
 
 
@@ -186,7 +186,7 @@ def session_crc(number: int, data: bytes) -> int:
     return crc32(data, crc32(_NUMBER(number)))
 
 
-def fact_crc(name: str, data: bytes) -> int:
+def named_row_crc(name: str, data: bytes) -> int:
     """Checksum of a row of `fact`, or of `kept`."""
     return crc32(data, crc32(name.encode()))
 
@@ -206,7 +206,7 @@ def checked(rows: sqlite3.Cursor | Generator[Any], crc_of: Callable[..., int], w
             yield content
 
 
-FACTS: dict[str, Any] = {
+METADATA: dict[str, Any] = {
     "identity": Identity,
     "vote": Vote,
     "applied": Applied,
@@ -220,27 +220,27 @@ FACTS: dict[str, Any] = {
 cluster has `recovered` (see `offline`)."""
 
 
-def fact_rows(db: sqlite3.Connection) -> Generator[tuple[str, bytes]]:
+def metadata_rows(db: sqlite3.Connection) -> Generator[tuple[str, bytes]]:
     """Yield the name and the content of each row of `fact`. Raises `Damage` if a checksum is wrong."""
-    # Scan the table instead of its index: if the index is damaged, a fact could seem to be missing.
-    return checked(db.execute("SELECT name, data, crc FROM fact NOT INDEXED"), fact_crc, "{!r}")
+    # Scan the table instead of its index: if the index is damaged, a row could seem to be missing.
+    return checked(db.execute("SELECT name, data, crc FROM fact NOT INDEXED"), named_row_crc, "{!r}")
 
 
-def read_facts(rows: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
-    """Decode these rows of `fact`. Returns the facts by name."""
-    return {name: msgspec.msgpack.decode(data, type=FACTS[name]) for name, data in rows if name in FACTS}
+def read_metadata(rows: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
+    """Decode these rows of `fact`. Returns the metadata by name."""
+    return {name: msgspec.msgpack.decode(data, type=METADATA[name]) for name, data in rows if name in METADATA}
 
 
-def put_facts(db: sqlite3.Connection, facts: Mapping[str, object]) -> None:
-    """Write these facts to the table `fact`, each under its name."""
-    for name, fact in facts.items():
-        data = msgspec.msgpack.encode(fact)
-        db.execute(PUT_FACT, (name, data, fact_crc(name, data)))
+def put_metadata(db: sqlite3.Connection, metadata: Mapping[str, object]) -> None:
+    """Write metadata to the table `fact`, each value under its name."""
+    for name, value in metadata.items():
+        data = msgspec.msgpack.encode(value)
+        db.execute(PUT_METADATA, (name, data, named_row_crc(name, data)))
 
 
-def put_kept(db: sqlite3.Connection, rows: Mapping[str, bytes]) -> None:
+def put_system_rows(db: sqlite3.Connection, rows: Mapping[str, bytes]) -> None:
     """Write these rows to the table `kept`, each under its name."""
-    put(db, *PUT_KEPT, [(name, data, fact_crc(name, data)) for name, data in rows.items()])
+    put(db, *PUT_SYSTEM_ROWS, [(name, data, named_row_crc(name, data)) for name, data in rows.items()])
 
 
 PUT_LOG = ("INSERT INTO log(idx, term, command, committed, crc) VALUES", "")
@@ -251,9 +251,9 @@ PUT_STATE = (
 DELETE_STATE = ("DELETE FROM state WHERE position IN (VALUES", ")")
 PUT_SESSION = ("INSERT OR REPLACE INTO session(number, data, crc) VALUES", "")
 DELETE_SESSION = ("DELETE FROM session WHERE number IN (VALUES", ")")
-PUT_KEPT = ("INSERT OR REPLACE INTO kept(name, data, crc) VALUES", "")
-DELETE_KEPT = ("DELETE FROM kept WHERE name IN (VALUES", ")")
-PUT_FACT = "INSERT OR REPLACE INTO fact(name, data, crc) VALUES (?, ?, ?)"
+PUT_SYSTEM_ROWS = ("INSERT OR REPLACE INTO kept(name, data, crc) VALUES", "")
+DELETE_SYSTEM_ROWS = ("DELETE FROM kept WHERE name IN (VALUES", ")")
+PUT_METADATA = "INSERT OR REPLACE INTO fact(name, data, crc) VALUES (?, ?, ?)"
 
 
 NUMBERS_PER_SECOND = 1 << 20
@@ -304,7 +304,9 @@ FIRST = 1
 LATEST = 2 * LEVEL - 1
 """The highest format that this release can read."""
 
-_KEPT = "CREATE TABLE kept(name TEXT PRIMARY KEY, data BLOB NOT NULL, crc INTEGER NOT NULL) STRICT, WITHOUT ROWID"
+_CREATE_SYSTEM_ROWS = (
+    "CREATE TABLE kept(name TEXT PRIMARY KEY, data BLOB NOT NULL, crc INTEGER NOT NULL) STRICT, WITHOUT ROWID"
+)
 _LARGE = (
     "CREATE TABLE large_value(id INTEGER PRIMARY KEY, at INTEGER NOT NULL, value BLOB NOT NULL) STRICT",
     "CREATE TABLE large_state(position INTEGER PRIMARY KEY, id INTEGER NOT NULL UNIQUE) STRICT",
@@ -329,14 +331,14 @@ class FileFormat:
     @property
     def keeps(self) -> bool:
         """Whether the file has a table `kept`."""
-        return has_kept(self.number)
+        return has_system_rows(self.number)
 
     def upgrade_for(self, entries: Iterable[Entry]) -> None:
         """Upgrade the file if one of these new log entries raises the feature level (rule 1)."""
         for entry in entries:
-            said = cmd.decode_at(entry.index, entry.command) if cmd.raises_level(entry.command) else None
-            if isinstance(said, cmd.RaiseLevel):
-                self.upgrade_to(min(said.level, LEVEL))
+            decoded = cmd.decode_at(entry.index, entry.command) if cmd.raises_level(entry.command) else None
+            if isinstance(decoded, cmd.RaiseLevel):
+                self.upgrade_to(min(decoded.level, LEVEL))
 
     def upgrade_to(self, level: int) -> None:
         """Upgrade the file to the format of this feature level, unless it already has this level or a higher one. This
@@ -344,7 +346,7 @@ class FileFormat:
         if level <= self.level:
             return
         if not self.keeps:
-            self._db.execute(_KEPT)
+            self._db.execute(_CREATE_SYSTEM_ROWS)
         self._write(2 * level - 2 + self.has_large)
 
     def add_large(self) -> None:
@@ -366,7 +368,7 @@ def format_of(connection: sqlite3.Connection, database: str = "main") -> int:
     return int(number)
 
 
-def has_kept(number: int) -> bool:
+def has_system_rows(number: int) -> bool:
     """Whether files of this format have a table `kept`."""
     return number >= 2
 
@@ -379,7 +381,7 @@ def has_large(number: int) -> bool:
 def state_tables(number: int) -> list[str]:
     """Return the names of the tables that contain the state in files of this format."""
     large = ["large_value", "large_state"] if has_large(number) else []
-    return ["state", "session", *(["kept"] if has_kept(number) else []), *large]
+    return ["state", "session", *(["kept"] if has_system_rows(number) else []), *large]
 
 
 def level_of(number: int) -> int:
@@ -401,7 +403,7 @@ def create(connection: sqlite3.Connection) -> None:
 
     @migrations()
     def m001_initial(db: Database) -> None:
-        """Create the tables for the log, the state, sessions and facts."""
+        """Create the tables for the log, the state, sessions and metadata."""
         db.table("log").create(
             {"idx": int, "term": int, "command": bytes, "committed": int, "crc": int},
             pk="idx", not_null={"term", "command", "committed", "crc"}, strict=True,

@@ -45,7 +45,7 @@ from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
 from replidict.storage.directory import DAMAGE_ADVICE, Forecast, leave_note
 from replidict.storage.log import log_rows
-from replidict.storage.state_table import kept_rows, key_rows, session_rows
+from replidict.storage.state_table import key_rows, read_system_rows, session_rows
 from replidict.storage.store import Store
 
 logger = Logger(__name__)
@@ -87,7 +87,7 @@ class Scrubber:
         """The time at which the most recent pass ended, on the node's clock. None before the first one has ended."""
         self._store, self._machine, self._directory, self._rate, self._clock = store, machine, directory, rate, clock
         self._db: sqlite3.Connection | None = None
-        self._parts = (self._facts, self._log, self._state, self._sessions, self._kept)
+        self._parts = (self._metadata, self._log, self._state, self._sessions, self._system_rows)
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
         self._began = clock()
@@ -183,7 +183,7 @@ class Scrubber:
             self._count -= sum(position <= after for position in changes.removed)
         elif reading == self._sessions:
             self._count -= sum(each <= after and session is None for each, session in changes.sessions.items())
-        elif reading == self._kept and any(name <= after for name in changes.system_rows):
+        elif reading == self._system_rows and any(name <= after for name in changes.system_rows):
             self._count = None
 
     def _changed(self, what: Callable[[Changes], Iterable[Any]]) -> set[Any]:
@@ -193,10 +193,10 @@ class Scrubber:
 
     # -- the tables: each function reads a piece, and returns whether it has reached the end of the table --
 
-    def _facts(self, db: sqlite3.Connection) -> bool:
-        rows = list(schema.fact_rows(db))
+    def _metadata(self, db: sqlite3.Connection) -> bool:
+        rows = list(schema.metadata_rows(db))
         self._size += sum(ROW_BYTES + len(data) for _, data in rows)
-        if schema.read_facts(rows).get("applied") != self._store.applied:
+        if schema.read_metadata(rows).get("applied") != self._store.applied:
             self._differs("'applied'")
         return True
 
@@ -261,13 +261,13 @@ class Scrubber:
                 self._differs(f"session {number}")
         return self._counted(rows, all_read, self._store.applied.sessions, "sessions")
 
-    def _kept(self, db: sqlite3.Connection) -> bool:
-        kept, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
-        rows, all_read = self._take(kept_rows(db, self._after or ""))
+    def _system_rows(self, db: sqlite3.Connection) -> bool:
+        system_rows, changed = self._machine.system_rows, self._changed(lambda changes: changes.system_rows)
+        rows, all_read = self._take(read_system_rows(db, self._after or ""))
         for name, data in rows:
-            if name not in changed and kept.get(name) != data:
+            if name not in changed and system_rows.get(name) != data:
                 self._differs(f"the row {name!r} of `kept`")
-        return self._counted(rows, all_read, self._store.applied.kept, "rows of other state")
+        return self._counted(rows, all_read, self._store.applied.system_rows, "rows of other state")
 
 
 SHRINK_EVERY = 2.0

@@ -22,8 +22,8 @@ from replidict.machine.queues import Series
 from replidict.storage import directory, schema
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
 from replidict.storage.large_values import state_rows
-from replidict.storage.schema import Applied, Damage, Origin, format_of, has_kept, has_large, put_facts
-from replidict.storage.state_table import compare, kept_rows, key_rows, session_rows, unfinished
+from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
+from replidict.storage.state_table import compare, key_rows, read_system_rows, session_rows, unfinished
 from replidict.version import LEVEL
 
 # -- snapshot ---------------------------------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ def check_source(uri: str, name: str) -> None:
     try:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             db.execute("BEGIN")
-            check_rows(db, schema.read_facts(schema.fact_rows(db))["applied"], nothing)
+            check_rows(db, schema.read_metadata(schema.metadata_rows(db))["applied"], nothing)
     except (Damage, *directory.FAILURES) as error:
         if isinstance(error, Damage) or directory.is_damage(error):
             raise StorageError(
@@ -139,7 +139,7 @@ def copy(source_uri: str, target: Path, origin: Origin | None = None, *, look_up
             msgspec.structs.replace(unfinished(db, "source"), values=[]).write(db)
             db.execute("INSERT INTO fact SELECT * FROM source.fact WHERE name IN ('applied', 'members')")
             if origin is not None:
-                put_facts(db, {"origin": origin})
+                put_metadata(db, {"origin": origin})
             db.execute("COMMIT")
 
 
@@ -175,8 +175,8 @@ def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)) as db:
             number = format_of(db)
             with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
-                facts = _check_form(db, path, number)
-            applied: Applied = facts["applied"]
+                metadata = _check_form(db, path, number)
+            applied: Applied = metadata["applied"]
             check_rows(db, applied, look_up)
     except Damage as error:
         raise StorageError(f"{path}: damaged: {error}") from error
@@ -184,7 +184,7 @@ def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
         raise StorageError(f"{path}: not a usable snapshot: {error}") from error
     return Snapshot(
         path, applied.index, applied.term, path.stat().st_size, sha256, applied.revision, applied.rows, number,
-        facts.get("origin"),
+        metadata.get("origin"),
     )  # fmt: skip
 
 
@@ -205,10 +205,10 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
     (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
     if verdict != "ok":
         raise Damage(verdict)
-    facts = schema.read_facts(schema.fact_rows(db))
-    if not facts.keys() >= {"applied", "members"}:
-        raise StorageError(f"{path}: not a snapshot: it holds the facts {sorted(facts)}")
-    return facts
+    metadata = schema.read_metadata(schema.metadata_rows(db))
+    if not metadata.keys() >= {"applied", "members"}:
+        raise StorageError(f"{path}: not a snapshot: it holds the metadata {sorted(metadata)}")
+    return metadata
 
 
 def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> None:
@@ -222,10 +222,10 @@ def check_rows(db: sqlite3.Connection, applied: Applied, look_up: LookUp) -> Non
             look_up()
             time.sleep(PAUSE)
     sessions = [digest.session_hash(*row) for row in session_rows(db)]
-    kept = [digest.system_row_hash(*row) for row in kept_rows(db)]
-    hashes += sum(sessions) + sum(kept)
+    system_rows = [digest.system_row_hash(*row) for row in read_system_rows(db)]
+    hashes += sum(sessions) + sum(system_rows)
     made = digest.digest_of(hashes, applied.revision, applied.next_position)
-    compare(applied, keys, len(sessions), len(kept), made)
+    compare(applied, keys, len(sessions), len(system_rows), made)
 
 
 # -- restore ----------------------------------------------------------------------------------------------------------
@@ -259,12 +259,14 @@ def restore(backup: Path, path: Path, address: str) -> None:
         db.execute("BEGIN")
         schema.FileFormat(db).upgrade_to(LEVEL)  # the node would do this at its start, because it is the only member
         db.execute("INSERT INTO state SELECT * FROM backup.state")
-        if has_kept(held.format):
+        if has_system_rows(held.format):
             db.execute("INSERT INTO kept SELECT * FROM backup.kept")
-        applied = schema.read_facts(db.execute("SELECT name, data FROM backup.fact"))["applied"]
+        applied = schema.read_metadata(db.execute("SELECT name, data FROM backup.fact"))["applied"]
         revision = schema.later_number(applied.revision)
-        applied = msgspec.structs.replace(applied, revision=revision, sessions=0, digest=b"", kept=_skip_numbers(db))
-        put_facts(db, {
+        applied = msgspec.structs.replace(
+            applied, revision=revision, sessions=0, digest=b"", system_rows=_skip_numbers(db)
+        )
+        put_metadata(db, {
             "applied": applied,
             "log_start": schema.LogStart(applied.index, applied.term),
             "vote": schema.Vote(applied.term),
@@ -288,14 +290,14 @@ def restore(backup: Path, path: Path, address: str) -> None:
 def _skip_numbers(db: sqlite3.Connection) -> int:
     """Make new lock tokens and entry numbers begin far above those in the backup (rule 5). Returns the new number of
     rows in `kept`."""
-    kept = dict(kept_rows(db))
-    token = msgspec.msgpack.decode(kept["token"], type=int) if "token" in kept else 0
+    system_rows = dict(read_system_rows(db))
+    token = msgspec.msgpack.decode(system_rows["token"], type=int) if "token" in system_rows else 0
     changed = {"token": msgspec.msgpack.encode(schema.later_number(token))}
-    for name, data in kept.items():
+    for name, data in system_rows.items():
         if name.startswith("series:"):
             changed[name] = msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=Series).skip())
-    schema.put_kept(db, changed)
-    return len(kept | changed)
+    schema.put_system_rows(db, changed)
+    return len(system_rows | changed)
 
 
 def _refuse_a_node(path: Path) -> None:

@@ -18,7 +18,7 @@ from replidict.machine.outcomes import Changes, Item, KeyChange, Session
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
-from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put, session_crc, state_crc
+from replidict.storage.schema import Damage, FileFormat, checked, named_row_crc, put, session_crc, state_crc
 
 # -- edits ------------------------------------------------------------------------------------------------------------
 #
@@ -29,14 +29,14 @@ from replidict.storage.schema import Damage, FileFormat, checked, fact_crc, put,
 #
 # Rules:
 #
-# 1. If the edits of a step may not fit, its transaction only records them, in the fact `unfinished`. They are then made
-#    in pieces, with a checkpoint before each, and the fact is deleted last. Making an edit twice does no harm.
+# 1. If the edits of a step may not fit, its transaction only records them, in the metadata `unfinished`. They are then
+#    made in pieces, with a checkpoint before each, and the record is deleted last. Making an edit twice does no harm.
 # 2. Other readers of the file see the tables as they will be afterwards. After a crash, a node finishes the recorded
 #    edits before it does anything else. A running node does that only for the rows that the step overwrites.
 # 3. Rows that are to be deleted are left over instead, and are deleted a few at a time between other work. The same
 #    happens if a step removes very many rows. That is safe because positions and the ids of large values are never
 #    reused. A name may be reused: the step that writes it again also removes it from the record.
-# 4. This needs a file of feature level 3, because earlier releases don't know the fact.
+# 4. This needs a file of feature level 3, because earlier releases don't know this record.
 
 
 RANGE_ROWS = 100
@@ -88,14 +88,14 @@ class Edits(msgspec.Struct, array_like=True):
             else:
                 put(db, *schema.DELETE_STATE, [(position,) for position in part])
         put(db, *schema.PUT_STATE, self.rewritten)
-        put(db, *schema.DELETE_KEPT, [(name,) for name in self.names])
+        put(db, *schema.DELETE_SYSTEM_ROWS, [(name,) for name in self.names])
         put(db, *DELETE_VALUE, [(each,) for each in self.values])
 
 
 def unfinished(db: sqlite3.Connection, database: str = "main") -> Edits:
     """Return the edits that are recorded in a file, but may not have been made. Raises `Damage`."""
     found = db.execute(f"SELECT name, data, crc FROM {database}.fact WHERE name = 'unfinished'")
-    for _, data in [*checked(found, fact_crc, "{!r}")]:
+    for _, data in [*checked(found, named_row_crc, "{!r}")]:
         return msgspec.msgpack.decode(zlib.decompress(data), type=Edits)
     return Edits()
 
@@ -168,7 +168,7 @@ class StateTable:
         """The edits that the last step has only recorded. The owner must make them."""
         self.leftover = Edits()
         """The deletions that the owner has yet to make, whenever it has time."""
-        self._recorded_names: set[str] = set()  # the names in the fact `unfinished`
+        self._recorded_names: set[str] = set()  # the names in the metadata `unfinished`
         self.fits: Callable[[int], bool] = lambda pages: True
         """Returns whether the disk has room for a transaction that changes this many pages."""
         self.on_moved: Callable[[Changes], None] = lambda changes: None
@@ -314,14 +314,14 @@ class StateTable:
         sessions = [(n, _pack(session)) for n, session in changes.sessions.items() if session is not None]
         put(db, *schema.DELETE_SESSION, [(n,) for n, session in changes.sessions.items() if session is None])
         put(db, *schema.PUT_SESSION, [(n, data, schema.session_crc(n, data)) for n, data in sessions])
-        schema.put_kept(db, {name: data for name, data in changes.system_rows.items() if data is not None})
+        schema.put_system_rows(db, {name: data for name, data in changes.system_rows.items() if data is not None})
 
     def record_edits(self, *, compress: bool = True) -> None:
-        """Store `unfinished` and `leftover` in the fact `unfinished`, or delete that fact if both are empty."""
+        """Store `unfinished` and `leftover` in the metadata `unfinished`, or delete that row if both are empty."""
         self._recorded_names = set(self.leftover.names)
         if edits := msgspec.structs.replace(self.leftover, rewritten=self.unfinished.rewritten):
             data = zlib.compress(encode_large(edits), zlib.Z_BEST_SPEED if compress else zlib.Z_NO_COMPRESSION)
-            self._db.execute(schema.PUT_FACT, ("unfinished", data, fact_crc("unfinished", data)))
+            self._db.execute(schema.PUT_METADATA, ("unfinished", data, named_row_crc("unfinished", data)))
         else:
             self._db.execute("DELETE FROM fact WHERE name = 'unfinished'")
 
@@ -352,20 +352,20 @@ def load_state(db: sqlite3.Connection, machine: StateMachine, applied: schema.Ap
             index=applied.index,
             revision=applied.revision,
             next_position=applied.next_position,
-            system_rows=kept_rows(db),
+            system_rows=read_system_rows(db),
         )
     except EncodingError as error:
         raise Damage(f"a key can't be read: {error}") from error
     compare(applied, len(machine.items), len(machine.sessions), len(machine.system_rows), machine.digested[1])
 
 
-def compare(applied: schema.Applied, keys: int, sessions: int, kept: int, digest: bytes) -> None:
+def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int, digest: bytes) -> None:
     """Raise `Damage` if the row counts or the digest don't match `applied`."""
-    others = kept if applied.kept is None else applied.kept
-    if (keys, sessions, kept) != (applied.rows, applied.sessions, others):
+    others = system_rows if applied.system_rows is None else applied.system_rows
+    if (keys, sessions, system_rows) != (applied.rows, applied.sessions, others):
         raise Damage(
             f"it should hold {applied.rows} keys, {applied.sessions} sessions and {others} rows of other state, "
-            f"but has {keys}, {sessions} and {kept}"
+            f"but has {keys}, {sessions} and {system_rows}"
         )
     if applied.digest not in (b"", digest):
         raise Damage(
@@ -397,11 +397,11 @@ def session_rows(db: sqlite3.Connection, after: int = 0) -> Generator[tuple[int,
         yield number, msgspec.msgpack.decode(data, type=Session)
 
 
-def kept_rows(db: sqlite3.Connection, after: str = "") -> Generator[tuple[str, bytes]]:
+def read_system_rows(db: sqlite3.Connection, after: str = "") -> Generator[tuple[str, bytes]]:
     """Yield the name and the content of each row of `kept`, in order. Yields nothing if the file has format 1, which
     has no such table."""
-    if schema.has_kept(schema.format_of(db)):
+    if schema.has_system_rows(schema.format_of(db)):
         select = "SELECT name, data, crc FROM kept WHERE name > ? ORDER BY name"
         removed = set(unfinished(db).names)
-        with closing(checked(db.execute(select, (after,)), fact_crc, "the row {!r} of `kept`")) as rows:
+        with closing(checked(db.execute(select, (after,)), named_row_crc, "the row {!r} of `kept`")) as rows:
             yield from (row for row in rows if row[0] not in removed)

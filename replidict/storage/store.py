@@ -92,19 +92,19 @@ class Store:
         with self.errors("read"):
             self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
             self.format = FileFormat(connection)
-            facts = schema.read_facts(schema.fact_rows(connection))
-            if missing := schema.FACTS.keys() - {"origin", "recovered"} - facts.keys():
-                raise self.broken(f"it lacks the facts {sorted(missing)}")
-            self.identity: schema.Identity = facts["identity"]
-            self._vote: schema.Vote = facts["vote"]
-            self.applied: schema.Applied = facts["applied"]
-            self.members: schema.Members = facts["members"]
+            metadata = schema.read_metadata(schema.metadata_rows(connection))
+            if missing := schema.METADATA.keys() - {"origin", "recovered"} - metadata.keys():
+                raise self.broken(f"it lacks the metadata {sorted(missing)}")
+            self.identity: schema.Identity = metadata["identity"]
+            self._vote: schema.Vote = metadata["vote"]
+            self.applied: schema.Applied = metadata["applied"]
+            self.members: schema.Members = metadata["members"]
             """The most recent configuration that is known to be committed."""
-            self.pins: dict[str, str] = facts["pins"].node_ids
+            self.pins: dict[str, str] = metadata["pins"].node_ids
             """The node ids of the members that this node has seen so far, by address."""
-            self.recovered: schema.Recovered | None = facts.get("recovered")
+            self.recovered: schema.Recovered | None = metadata.get("recovered")
             self.log, self.committed = log.load_log(
-                connection, self.format.number, facts["log_start"], self.applied.index, self._read_log
+                connection, self.format.number, metadata["log_start"], self.applied.index, self._read_log
             )
             self.large = LargeValues(connection, self.format, self.log, self.applied.index)
             self.table = StateTable(connection, self.format, self.large)
@@ -171,7 +171,7 @@ class Store:
             return schema.another_node(address, known, node_id)
         self.pins[address] = node_id
         with self._write(), self._transaction():
-            self._put_facts(pins=schema.Pins(self.pins))
+            self._put_metadata(pins=schema.Pins(self.pins))
         return None
 
     # -- writing --------------------------------------------------------------------------------------------------
@@ -218,7 +218,7 @@ class Store:
                 if self.format.level < LEVEL:
                     self.format.upgrade_for(self.log.appended)
             if self.term_pending:
-                self._put_facts(vote=self._vote, members=self.members, pins=schema.Pins(self.pins))
+                self._put_metadata(vote=self._vote, members=self.members, pins=schema.Pins(self.pins))
             if explicit:
                 db.execute("COMMIT")
             self.commits += 1
@@ -487,14 +487,14 @@ class Store:
         self._db.execute("DELETE FROM log WHERE idx <= ?", (last,))
         self.large.compact(last)
         self.log.compact(last, term)
-        self._put_facts(log_start=self.log.start)
+        self._put_metadata(log_start=self.log.start)
 
     def _move_on(self, applied: schema.Applied) -> None:
         self.applied = applied
-        self._put_facts(applied=applied)
+        self._put_metadata(applied=applied)
 
-    def _put_facts(self, **facts: object) -> None:
-        schema.put_facts(self._db, facts)
+    def _put_metadata(self, **metadata: object) -> None:
+        schema.put_metadata(self._db, metadata)
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -594,11 +594,11 @@ class Store:
             # For a plain INSERT, SQLite writes a statement journal, so that it can undo just this statement. With OR
             # ROLLBACK, a failure undoes the whole transaction, and no journal is needed.
             db.execute(f"INSERT OR ROLLBACK INTO {table} SELECT * FROM snapshot.{table}")
-        facts = schema.read_facts(db.execute("SELECT name, data FROM snapshot.fact"))
-        applied: schema.Applied = facts["applied"]
-        if facts["members"].index >= self.members.index:  # otherwise, this node already knows a later configuration
-            self.set_members(facts["members"])
-        self._put_facts(
+        metadata = schema.read_metadata(db.execute("SELECT name, data FROM snapshot.fact"))
+        applied: schema.Applied = metadata["applied"]
+        if metadata["members"].index >= self.members.index:  # otherwise, this node already knows a later configuration
+            self.set_members(metadata["members"])
+        self._put_metadata(
             applied=applied,
             members=self.members,
             pins=schema.Pins(self.pins),

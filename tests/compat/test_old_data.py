@@ -77,7 +77,7 @@ def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
         (backup,) = (unpacked(release, "closed", tmp_path) / "snapshots").iterdir()
     ReplicatedDict.restore(backup, tmp_path / "restored")
     with closing(sqlite3.connect(tmp_path / "restored" / FILE_NAME)) as db:
-        assert schema.has_kept(schema.format_of(db)), "tokens of locks go on above all that were granted"
+        assert schema.has_system_rows(schema.format_of(db)), "tokens of locks go on above all that were granted"
     assert held_by_a_node(tmp_path / "restored") == expected(release, name)
 
 

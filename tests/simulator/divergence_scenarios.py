@@ -60,7 +60,7 @@ def _flip(machine: Machine, rng: random.Random) -> None:
     (count,) = db.execute("SELECT count(*) FROM state").fetchone()
     applied = msgspec.structs.replace(msgspec.msgpack.decode(data, type=schema.Applied), digest=b"", rows=count)
     data = msgspec.msgpack.encode(applied)
-    db.execute(schema.PUT_FACT, ("applied", data, schema.fact_crc("applied", data)))
+    db.execute(schema.PUT_METADATA, ("applied", data, schema.named_row_crc("applied", data)))
 
 
 def _misapply(machine: Machine) -> None:

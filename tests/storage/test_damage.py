@@ -39,7 +39,9 @@ from tests.support.storage import (
 
 FLIPS = 100
 NO_VOTE = msgspec.msgpack.encode(schema.Vote())
-LOSE_VOTE = f"UPDATE fact SET data = x'{NO_VOTE.hex()}', crc = {schema.fact_crc('vote', NO_VOTE)} WHERE name = 'vote'"
+LOSE_VOTE = (
+    f"UPDATE fact SET data = x'{NO_VOTE.hex()}', crc = {schema.named_row_crc('vote', NO_VOTE)} WHERE name = 'vote'"
+)
 
 
 @pytest.fixture

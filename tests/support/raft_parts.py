@@ -28,7 +28,7 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
 from replidict.raft.state import Peer, RaftState, Role
-from replidict.storage.directory import founded_by, write_founding_facts
+from replidict.storage.directory import founded_by, write_initial_metadata
 from replidict.storage.store import Store
 from replidict.testing.simulator.machine import lay_out
 from replidict.threads import Workers
@@ -171,7 +171,7 @@ def a_node(
     """Start node `a` of a cluster with this state on its disk. Its term is at least that of its last entry."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     lay_out(connection)
-    write_founding_facts(connection, address("a"), founded_by(map(address, voters)))
+    write_initial_metadata(connection, address("a"), founded_by(map(address, voters)))
     store = Store(connection, "file:///a", log_retain=1000)
     if log:
         store.log.append(entries(log))

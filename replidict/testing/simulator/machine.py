@@ -21,7 +21,7 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import Message, Process
 from replidict.security import split_address
 from replidict.storage import schema
-from replidict.storage.directory import InitialState, write_founding_facts
+from replidict.storage.directory import InitialState, write_initial_metadata
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.testing.simulator.network import Event, Network, SimulatedHello, SimulatedTransport
@@ -68,7 +68,7 @@ class Disk:
         """The number of faults that were injected into this disk."""
         self._anchor = sqlite3.connect(self.uri, uri=True, isolation_level=None)
         lay_out(self._anchor)
-        write_founding_facts(self._anchor, address, beginning)
+        write_initial_metadata(self._anchor, address, beginning)
 
     def connect(self) -> sqlite3.Connection:
         """Open a connection for the node."""

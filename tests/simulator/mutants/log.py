@@ -191,10 +191,10 @@ def state_and_index_in_one_transaction() -> Replacements:
         rows = self.applied
         self._db.execute("DELETE FROM fact WHERE name = 'applied'")
         before = getattr(self, "_applied_before", schema.Applied())
-        self._put_facts(applied=before)
+        self._put_metadata(applied=before)
         self._db.execute("COMMIT")
         self._db.execute("BEGIN IMMEDIATE")
-        self._put_facts(applied=rows)
+        self._put_metadata(applied=rows)
         self._applied_before = rows  # type: ignore[attr-defined]
 
     def init(self: store.Store, *arguments: Any, **options: Any) -> None:
