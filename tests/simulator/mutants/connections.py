@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from replidict.node import proposals
 from replidict.protocol.peer_messages import ConfirmLeader
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.engine import Engine
@@ -90,3 +91,9 @@ def the_leader_introduces_itself() -> Replacements:
 
     original = Outbox.send
     yield Outbox, "send", send
+
+
+@mutant("slow lines", scenario=scenarios.a_slow_write_is_sent_once)
+def give_a_large_batch_time() -> Replacements:
+    """A large write is sent again while it is still on its way."""
+    yield proposals, "SLOWEST_LINE", float("inf")
