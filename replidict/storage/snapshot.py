@@ -207,7 +207,7 @@ def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, An
         raise Damage(verdict)
     metadata = schema.read_metadata(schema.metadata_rows(db))
     if not metadata.keys() >= {"applied", "members"}:
-        raise StorageError(f"{path}: not a snapshot: it holds the metadata {sorted(metadata)}")
+        raise StorageError(f"{path}: not a snapshot: it holds the facts {sorted(metadata)}")
     return metadata
 
 

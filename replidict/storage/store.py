@@ -94,7 +94,7 @@ class Store:
             self.format = FileFormat(connection)
             metadata = schema.read_metadata(schema.metadata_rows(connection))
             if missing := schema.METADATA.keys() - {"origin", "recovered"} - metadata.keys():
-                raise self.broken(f"it lacks the metadata {sorted(missing)}")
+                raise self.broken(f"it lacks the facts {sorted(missing)}")
             self.identity: schema.Identity = metadata["identity"]
             self._vote: schema.Vote = metadata["vote"]
             self.applied: schema.Applied = metadata["applied"]
