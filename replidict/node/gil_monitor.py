@@ -56,11 +56,14 @@ class GilMonitor:
         self.is_busy = False
         self.restore_at = inf
         """When `tick` will restore the switch interval."""
+        self.due = -inf
+        """When `tick` next has something to do. Only `restore_at` is worth waking up for."""
 
     def on_call(self, now: float) -> None:
         """Lower the switch interval if the program is busy, because a write or a read is under way."""
         if self.is_busy and self._lowered is not None:
             self.restore_at = now + LINGER
+            self.due = min(self.due, self.restore_at)
             switch_interval.lower(self, self._lowered)
 
     def tick(self, now: float) -> None:
@@ -69,6 +72,7 @@ class GilMonitor:
             self.restore()
         if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
             self._sample(now)
+        self.due = min(self.restore_at, self._sampled_at + SAMPLE_EVERY if self._enabled else inf)
 
     def restore(self) -> None:
         """Restore the switch interval now. Idempotent."""

@@ -497,10 +497,12 @@ class Ticker(OwnThread):
                 if gil.is_busy:  # this step already has to wait for the GIL
                     self._note_calls()
                 node.step()
-            self._note_calls()
-            gil.tick(clock())
-            if clock() >= check_at:
-                check_at = clock() + CHECK_EVERY
+            now = clock()
+            if gil.is_busy or now >= gil.due:
+                self._note_calls()  # first, so that calls from before the program got busy don't count
+                gil.tick(now)
+            if now >= check_at:
+                check_at = now + CHECK_EVERY
                 self._check()
 
     def _note_calls(self) -> None:
