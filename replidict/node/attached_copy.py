@@ -61,7 +61,7 @@ class HostConnection:
         """Whether the host has accepted this process on this connection."""
         self.refusal: str | None = None
         """Why the host has temporarily refused this process, or None if it has not."""
-        self.standing: msg.NodeStatus | None = None
+        self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
         """Set when the first status report arrives. It is also set when this copy stops, so that nobody keeps waiting
@@ -82,12 +82,12 @@ class HostConnection:
     @property
     def leader(self) -> str | None:
         """Address of the leader, if it is known."""
-        return None if self.standing is None or not self.accepted else self.standing.status.leader
+        return None if self.last_status is None or not self.accepted else self.last_status.status.leader
 
     @property
     def term(self) -> int:
         """The node's term according to its last status report, or 0 before the first report."""
-        return 0 if self.standing is None else self.standing.status.term
+        return 0 if self.last_status is None else self.last_status.status.term
 
     @property
     def last_applied(self) -> int:
@@ -100,10 +100,10 @@ class HostConnection:
     def fresh_as_of(self) -> float:
         """This copy includes every write that was acknowledged before this time, according to the node's last status
         report."""
-        standing = self.standing
-        if standing is None or self._machine.applied_index < standing.status.applied_index:
+        last_status = self.last_status
+        if last_status is None or self._machine.applied_index < last_status.status.applied_index:
             return -inf
-        return standing.fresh_as_of
+        return last_status.fresh_as_of
 
     def route(self) -> object:
         """Return a value that identifies the current route to the leader, or None if there is no route (rule 1)."""
@@ -112,20 +112,20 @@ class HostConnection:
     def has_room(self, size: int) -> bool:
         """Whether the cluster can store `size` more bytes of values, according to the node's last report. Other
         processes may use up the space first, so the node checks again."""
-        if self.standing is None:
+        if self.last_status is None:
             return True
-        room = self.standing.status.room_bytes if self.alone else None
-        return not self.standing.disk_full and (room is None or size <= room)
+        room = self.last_status.status.room_bytes if self.alone else None
+        return not self.last_status.disk_full and (room is None or size <= room)
 
     @property
     def frees_room(self) -> bool:
         """Whether the node is still deleting the rows of removed keys, according to its last report."""
-        return self.standing is not None and self.standing.frees_room
+        return self.last_status is not None and self.last_status.frees_room
 
     @property
     def alone(self) -> bool:
         """Whether the node has no peers."""
-        return self.standing is None or not self.standing.status.peers
+        return self.last_status is None or not self.last_status.status.peers
 
     def send(self, command: bytes) -> bool:
         """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
@@ -133,7 +133,7 @@ class HostConnection:
 
     def ask(self, answer: Callable[[int | None], None]) -> None:
         """Request a read index, and call `answer` with it, or with None if the request fails."""
-        if not self.request(msg.AskIndex, lambda said: answer(None if said is None else said.index)):
+        if not self.request(msg.AskIndex, lambda reply: answer(None if reply is None else reply.index)):
             answer(None)
 
     # -- the connection -----------------------------------------------------------------------------------------------
@@ -176,12 +176,12 @@ class HostConnection:
             self.connection.close()
         self.connection, self.accepted, self._route = None, False, None
         requests, self._requests = self._requests, {}
-        for hear in requests.values():
-            hear(None)
+        for answer in requests.values():
+            answer(None)
 
     def on_status(self, message: msg.NodeStatus) -> None:
         """Store a status report from the node."""
-        self.standing, self._route = message, message.route
+        self.last_status, self._route = message, message.route
         self.reported.set()
 
     def on_reply(self, message: msg.Reply) -> None:
@@ -205,22 +205,22 @@ class ReportedCluster:
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs a higher feature level must be refused, or None if the cluster may soon reach
         that level."""
-        standing = self._host.standing
-        return standing.too_high if standing is not None and standing.final else None
+        last_status = self._host.last_status
+        return last_status.too_high if last_status is not None and last_status.final else None
 
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level than the cluster has."""
-        standing = self._host.standing
-        known = standing.too_high if standing is not None else ""
+        last_status = self._host.last_status
+        known = last_status.too_high if last_status is not None else ""
         return known or "the process that runs the node does not know this kind of write: give it this release, too"
 
     def now(self) -> int:
         """Return the cluster's time in milliseconds: the time in the node's last status report, plus the time that has
         passed since then. Both processes run on the same machine, so their clocks agree on when the report was made."""
-        standing, shown = self._host.standing, self._machine.coordination.clock.now
-        if standing is None:
+        last_status, shown = self._host.last_status, self._machine.coordination.clock.now
+        if last_status is None:
             return shown
-        return max(shown, standing.clock + int((self._host.clock() - standing.at) * 1000))
+        return max(shown, last_status.clock + int((self._host.clock() - last_status.at) * 1000))
 
 
 # -- attached copy ----------------------------------------------------------------------------------------------------
@@ -324,14 +324,14 @@ class AttachedCopy(LocalNode):
     @property
     @override
     def needed(self) -> str:
-        if self.engine.accepted and self.engine.standing is not None:
+        if self.engine.accepted and self.engine.last_status is not None:
             return super().needed
         return "that a process on this machine runs the node: one that has its address=, or `replidict serve`"
 
     @override
     def status(self) -> Status:
-        standing, machine = self.engine.standing, self.machine
-        if standing is None:
+        last_status, machine = self.engine.last_status, self.machine
+        if last_status is None:
             raise ReplidictError("this process is not attached to the node of this directory yet")
         changed: dict[str, Any] = {"gil_wait": self.gil.wait}
         if not self.engine.accepted or self.failure is not None:
@@ -340,7 +340,7 @@ class AttachedCopy(LocalNode):
             changed["role"] = "stopped"
         if self.is_readable:
             changed |= {
-                "commit_index": max(standing.status.commit_index, machine.applied_index),
+                "commit_index": max(last_status.status.commit_index, machine.applied_index),
                 "applied_index": machine.applied_index,
                 "revision": machine.shown_revision,
                 "keys": len(machine.items),
@@ -352,9 +352,9 @@ class AttachedCopy(LocalNode):
                 "expired": machine.coordination.expired,
             }
         status = replace(
-            standing.status,
-            sharing=standing.status.sharing or "attached",
-            attached=tuple(pid for pid in standing.status.attached if pid != os.getpid()),
+            last_status.status,
+            sharing=last_status.status.sharing or "attached",
+            attached=tuple(pid for pid in last_status.status.attached if pid != os.getpid()),
             **changed,
         )
         return self._with_faults(status)
@@ -373,17 +373,17 @@ class AttachedCopy(LocalNode):
                 self.leases.step()
                 self.proposals.step()
                 self.reads.step()
-            standing, machine = self.engine.standing, self.machine
+            last_status, machine = self.engine.last_status, self.machine
             self.reads.ahead = (
-                standing is not None
-                and standing.expired > 0
-                and standing.status.applied_index == machine.applied_index
-                and machine.hide_expired(standing.expired)
+                last_status is not None
+                and last_status.expired > 0
+                and last_status.status.applied_index == machine.applied_index
+                and machine.hide_expired(last_status.expired)
             )
             self.reads.release()
             self.history.wake()
-            if standing is not None:
-                self.statistics.sample(self.machine.revision, standing.status.term, standing.status.leader)
+            if last_status is not None:
+                self.statistics.sample(self.machine.revision, last_status.status.term, last_status.status.leader)
         finally:
             self.step_end.end()
 

@@ -496,15 +496,15 @@ class AttachedProcesses:
 
     def _serve(self, process: _Process, request: msg.Request) -> None:
         try:
-            said = self._reply_to(request)
+            reply = self._reply_to(request)
         except (ReplidictError, ValueError, OSError) as error:
-            said = msg.error_reply(request.number, error)
+            reply = msg.error_reply(request.number, error)
         except Exception:
             logger.exception("%s: could not do what process %s asked", self._node.engine.address, process.pid)
             why = "an internal error of the process that runs the node: see its log"
-            said = msg.Reply(request.number, error="ReplidictError", text=why)
+            reply = msg.Reply(request.number, error="ReplidictError", text=why)
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
-            self._node.call(lambda: self._send(process, said))
+            self._node.call(lambda: self._send(process, reply))
 
     def _reply_to(self, request: msg.Request) -> msg.Reply:
         match request:

@@ -39,7 +39,7 @@ from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
-from replidict.storage.directory import DISK_ADVICE, Directory, InitialState, InUseError, founded_by
+from replidict.storage.directory import DISK_ADVICE, Directory, InitialState, InUseError, absolute, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import Identity, old_clusters
@@ -505,7 +505,7 @@ def locked(path: str | os.PathLike[str]) -> Directory:
     try:
         return Directory(path)
     except InUseError:
-        ending = [host for host in list(_open_hosts) if host._handed_over and host.path == Path(path).absolute()]
+        ending = [host for host in list(_open_hosts) if host._handed_over and host.path == absolute(path)]
         if not ending:
             raise
     for host in ending:

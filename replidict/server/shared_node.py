@@ -146,8 +146,8 @@ class AttachedAdmin:
                 )
             time.sleep(PAUSE)
         while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
-            standing = node.engine.standing
-            if not lasting or standing is None or clock() > standing.at + GRACE + self._timeout:
+            last_status = node.engine.last_status
+            if not lasting or last_status is None or clock() > last_status.at + GRACE + self._timeout:
                 return None
         reply = answers[0]
         if reply is not None:
@@ -444,7 +444,7 @@ class SharedNode:
 
     def status(self) -> Status:
         """Return the last status that the node reported. Waits for the first report if there is none yet."""
-        if self.node.engine.standing is None:
+        if self.node.engine.last_status is None:
             self.node.await_report()
         return self.node.status()
 

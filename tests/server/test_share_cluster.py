@@ -151,8 +151,8 @@ def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
         assert isinstance(link, HostConnection)
         wait_until(lambda: link.fresh_as_of > 0, "the node has said how fresh the copy is")
         assert link.fresh_as_of <= clock()
-        standing = link.standing
-        assert standing is not None
-        ahead = replace(standing.status, applied_index=standing.status.applied_index + 1000)
-        link.standing = msgspec.structs.replace(standing, status=ahead)
+        last_status = link.last_status
+        assert last_status is not None
+        ahead = replace(last_status.status, applied_index=last_status.status.applied_index + 1000)
+        link.last_status = msgspec.structs.replace(last_status, status=ahead)
         assert link.fresh_as_of == float("-inf")
