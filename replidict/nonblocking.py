@@ -1,9 +1,9 @@
-"""Reads and writes non-blocking sockets and pipes without releasing the GIL.
+"""Reads and writes non-blocking sockets and pipes. In a busy program, it does so without releasing the GIL.
 
 Python releases the GIL around every system call, even one that can't block. If another thread is computing, it takes
-the GIL and keeps it for a whole switch interval, a thousand times longer than the call took. So these functions call
-the C library through `ctypes.PyDLL`, which keeps the GIL. Where that is impossible or pointless, they use Python's own
-functions. Either way, they raise the same `OSError`.
+the GIL and keeps it for a whole switch interval, a thousand times longer than the call took. So while the program is
+busy, these functions call the C library through `ctypes.PyDLL`, which keeps the GIL. Otherwise they use Python's own
+functions, which are faster and let the thread that they wake run at once. Both ways raise the same `OSError`.
 
 Don't use files this way: a slow disk would stop the whole program.
 """
@@ -15,11 +15,13 @@ import socket
 import sys
 from typing import Any
 
+from replidict.fork_hooks import in_forked_child
+
 SMALL_BYTES = 64 * 1024
 """Sending more than this takes long enough to let other threads run meanwhile."""
 
 _library: Any = None
-if sys.platform != "win32" and getattr(sys, "_is_gil_enabled", lambda: True)():
+if sys.platform != "win32":
     try:
         import ctypes
 
@@ -31,27 +33,33 @@ if sys.platform != "win32" and getattr(sys, "_is_gil_enabled", lambda: True)():
     except (ImportError, OSError, AttributeError):  # Python was built without `ctypes`, or linked statically
         _library = None
 
+_busy: set[object] = set()
+in_forked_child(_busy.clear)
 
-def _last_error() -> OSError:
-    code = ctypes.get_errno()
-    return OSError(code, os.strerror(code))
+
+def keep_gil(observer: object, is_busy: bool) -> None:
+    """Record whether an observer finds the program busy. The GIL is kept as long as any observer does."""
+    if is_busy and _library is not None:
+        _busy.add(observer)
+    else:
+        _busy.discard(observer)
+
+
+def _checked(count: int) -> int:
+    if count < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return count
 
 
 def write(descriptor: int, data: bytes) -> int:
     """Like `os.write`, for a non-blocking pipe."""
-    if _library is None:
-        return os.write(descriptor, data)
-    count: int = _library.write(descriptor, data, len(data))
-    if count < 0:
-        raise _last_error()
-    return count
+    return _checked(_library.write(descriptor, data, len(data))) if _busy else os.write(descriptor, data)
 
 
 def send(sock: socket.socket, data: bytes | memoryview) -> int:
     """Like `sock.send`, for a non-blocking socket."""
-    if _library is None or len(data) > SMALL_BYTES:
-        return sock.send(data)
-    return write(sock.fileno(), bytes(data))
+    return write(sock.fileno(), bytes(data)) if _busy and len(data) <= SMALL_BYTES else sock.send(data)
 
 
 class Buffer:
@@ -63,15 +71,10 @@ class Buffer:
 
     def read(self, descriptor: int, size: int) -> bytes | memoryview:
         """Like `os.read`, for a non-blocking pipe."""
-        if _library is None:
+        if not _busy:
             return os.read(descriptor, size)
-        count = _library.read(descriptor, self._array, min(size, len(self._view)))
-        if count < 0:
-            raise _last_error()
-        return self._view[:count]
+        return self._view[: _checked(_library.read(descriptor, self._array, min(size, len(self._view))))]
 
     def receive(self, sock: socket.socket, size: int) -> bytes | memoryview:
         """Like `sock.recv`, for a non-blocking socket."""
-        if _library is None:
-            return self._view[: sock.recv_into(self._view, size)]
-        return self.read(sock.fileno(), size)
+        return self.read(sock.fileno(), size) if _busy else self._view[: sock.recv_into(self._view, size)]

@@ -8,14 +8,23 @@ import threading
 import pytest
 
 from replidict import nonblocking
+from replidict.machine.gil import HAS_GIL
 from replidict.operating_system import pipe
 
 
-@pytest.fixture(params=["C library", "Python"])
-def pair(request, monkeypatch):
-    """Two connected non-blocking sockets, with each of the two implementations."""
-    if request.param == "Python":
-        monkeypatch.setattr(nonblocking, "_library", None)
+@pytest.fixture
+def busy():
+    """The program counts as busy."""
+    nonblocking.keep_gil("test", True)
+    yield
+    nonblocking.keep_gil("test", False)
+
+
+@pytest.fixture(params=["busy", "idle"])
+def pair(request):
+    """Two connected non-blocking sockets, in each kind of program."""
+    if request.param == "busy":
+        request.getfixturevalue("busy")
     one, other = socket.socketpair()
     with one, other:
         one.setblocking(False)
@@ -47,8 +56,8 @@ def test_errors_are_those_of_the_socket(pair):
     assert raised.value.errno in (errno.EBADF, getattr(errno, "WSAENOTSOCK", None))
 
 
-@pytest.mark.skipif(nonblocking._library is None, reason="this Python releases the GIL, or has none")
-def test_no_other_thread_runs_meanwhile():
+@pytest.mark.skipif(nonblocking._library is None or not HAS_GIL, reason="this Python releases the GIL, or has none")
+def test_no_other_thread_runs_meanwhile(busy):
     """With a very long switch interval, another thread runs only if this one releases the GIL."""
     (one, other), (reader, writer) = socket.socketpair(), pipe()
     buffer, go, ran = nonblocking.Buffer(8), threading.Event(), []

@@ -5,8 +5,10 @@ Rules:
 1. To take a sample, the thread sleeps for a moment and sees how late it gets the GIL back. Only as much of that delay
    counts as the other threads of the process have spent computing, so that a loaded machine is no busy program.
 2. The program is *busy* if several recent samples lasted about a switch interval or longer. Then some thread keeps the
-   GIL until Python takes it away, which is the only case in which a shorter interval helps.
-3. In a busy program, the switch interval is lowered from the first call until `LINGER` seconds after the last one.
+   GIL until Python takes it away, which is the only case in which a shorter interval helps. Samples often miss waits
+   as short as a lowered interval, so a program also stays busy while its threads keep using most of a processor.
+3. In a busy program, sockets are used without releasing the GIL, and the switch interval is lowered from the first call
+   until `LINGER` seconds after the last one.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from math import inf
 from time import process_time, sleep, thread_time
 from types import BuiltinFunctionType
 
+from replidict import nonblocking
 from replidict.machine.gil import HAS_GIL
 from replidict.node import switch_interval
 from replidict.threads import clock
@@ -34,6 +37,9 @@ NAP = 0.0001
 
 IDLE_SHARE = 0.1
 """If the other threads have used less than this share of a processor, the wait is taken to be 0, without a sample."""
+
+BUSY_SHARE = 0.6
+"""A busy program stays busy while the other threads use at least this share of a processor (rule 2)."""
 
 LINGER = 0.5
 """How long the switch interval stays lowered after the last call, in seconds."""
@@ -69,20 +75,25 @@ class GilMonitor:
     def tick(self, now: float) -> None:
         """Take a sample and restore the switch interval, if either is due."""
         if now >= self.restore_at:
-            self.restore()
+            self._restore()
         if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
             self._sample(now)
         self.due = min(self.restore_at, self._sampled_at + SAMPLE_EVERY if self._enabled else inf)
 
-    def restore(self) -> None:
-        """Restore the switch interval now. Idempotent."""
+    def close(self) -> None:
+        """Undo what this monitor has changed in the process. Idempotent."""
+        nonblocking.keep_gil(self, False)
+        self._restore()
+
+    def _restore(self) -> None:
         if self.restore_at != inf:
             self.restore_at = inf
             switch_interval.restore(self)
 
     def _sample(self, now: float) -> None:
         others = _time_of_other_threads()
-        if others - self._others < IDLE_SHARE * (now - self._sampled_at):
+        share = (others - self._others) / (now - self._sampled_at)
+        if share < IDLE_SHARE:
             self._samples.extend([(0.0, 0.0)] * SAMPLES)
         else:
             interval, began = sys.getswitchinterval(), clock()
@@ -92,7 +103,9 @@ class GilMonitor:
             self._samples.append((wait, wait * switch_interval.unlowered() / interval if is_long else 0.0))
         self._sampled_at, self._others = now, others
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
-        self.is_busy = sum(unaided > 0 for _, unaided in self._samples) >= LONG_SAMPLES
+        long_samples = sum(unaided > 0 for _, unaided in self._samples)
+        self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and share >= BUSY_SHARE)
+        nonblocking.keep_gil(self, self.is_busy)
 
 
 def _time_of_other_threads() -> float:

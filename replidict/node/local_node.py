@@ -451,7 +451,7 @@ class Ticker(OwnThread):
             while self._abandoned:  # never end this thread in a forked child, where `threading` doesn't know about it
                 time.sleep(3600)
             self._waker.sleeping = False
-            self._node.gil.restore()
+            self._node.gil.close()
             try:
                 with ExitStack() as ends:
                     ends.callback(self._node.stop, failure)
