@@ -19,7 +19,9 @@ LATEST = 2**62
 class Deadlines:
     """The deadlines of one kind of object. Each object is identified by a number."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: str, kinds_in_use: set[str]) -> None:
+        """`kind` is kept in the set `kinds_in_use` as long as there are deadlines."""
+        self._kind, self._kinds_in_use = kind, kinds_in_use
         self.entries: dict[int, tuple[int, int]] = {}
         """Maps the number of each object to its deadline and its number."""
         self._heap: list[tuple[int, int]] = []  # also contains stale tuples, which are no longer in `entries`
@@ -36,16 +38,20 @@ class Deadlines:
         else:
             entry = self.entries[number] = (min(deadline, LATEST), number)
             heapq.heappush(self._heap, entry)
-        self._limit_stale()
+        self._changed()
 
     def remove_all(self, numbers: Iterable[int]) -> None:
         """Remove the deadlines of those objects that have one."""
         for number in filter(self.entries.__contains__, numbers):
             del self.entries[number]
-        self._limit_stale()
+        self._changed()
 
-    def _limit_stale(self) -> None:
-        """Rebuild the heap while that is still faster than skipping its stale tuples."""
+    def _changed(self) -> None:
+        if self.entries:
+            self._kinds_in_use.add(self._kind)
+        else:
+            self._kinds_in_use.discard(self._kind)
+        # Rebuild the heap while that is still faster than skipping its stale tuples.
         if len(self._heap) > len(self.entries) * 5 // 4 + 64:
             heap = list(self.entries.values())
             heapq.heapify(heap)
@@ -75,12 +81,9 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self.now = 0
-        self.keys, self.leases, self.jobs = Deadlines(), Deadlines(), Deadlines()
-
-    @property
-    def deadlines(self) -> int:
-        """The number of deadlines. Thread-safe."""
-        return len(self.keys.entries) + len(self.leases.entries) + len(self.jobs.entries)
+        self.deadlines: set[str] = set()
+        """The kinds of object that have deadlines. Any thread may check whether it is empty."""
+        self.keys, self.leases, self.jobs = (Deadlines(kind, self.deadlines) for kind in ("keys", "leases", "jobs"))
 
     @property
     def next_deadline(self) -> int | None:

@@ -80,7 +80,7 @@ class CoordinationState:
     @property
     def has_overdue(self) -> bool:
         """Whether the clock has passed a deadline that has not taken effect yet (rule 3)."""
-        return self.clock.deadlines > 0 and self.clock.is_due(self.clock.now)
+        return bool(self.clock.deadlines) and self.clock.is_due(self.clock.now)
 
     @property
     def needs_tick(self) -> bool:

@@ -360,12 +360,16 @@ class Waker:
     def listen(self, poller: Poller) -> None:
         """Register the pipe with the poller."""
         if self._ends is not None:
-            poller.subscribe(self._ends[0].number, self._drain, POLL_EVENT_TYPE.READ)
+            poller.subscribe(self._ends[0].number, self._on_readable, POLL_EVENT_TYPE.READ)
 
-    def _drain(self, descriptor: int, events: int) -> None:
+    def _on_readable(self, descriptor: int, events: int) -> None:
+        self.woken = True
+
+    def drain(self) -> None:
+        """Empty the pipe. This comes after the step for which the thread was woken, so that it delays no write."""
+        self.woken = False
         if self._ends is not None:
             self._ends[0].read()
-        self.woken = True
 
     def wake(self) -> None:
         """Wake the node's thread if it is waiting."""
@@ -493,10 +497,11 @@ class Ticker(OwnThread):
                 break
             waker.sleeping = False
             if waker.woken or node.is_due(due):
-                waker.woken = False
                 if gil.is_busy:  # this step already has to wait for the GIL
                     self._note_calls()
                 node.step()
+            if waker.woken:
+                waker.drain()
             now = clock()
             if gil.is_busy or now >= gil.due:
                 self._note_calls()  # first, so that calls from before the program got busy don't count

@@ -181,9 +181,9 @@ class Engine(SyncObj):
                 replication.advance_commit_index()
                 if state.last_applied < state.commit_index:
                     self.apply()
-        began, commits = self.clock(), self.store.commits
+        began = self.clock() if self.store.pending else None
         self.store.commit(state.commit_index)
-        if self.store.commits != commits:
+        if began is not None:
             self.handover.note_commit(self.clock() - began)
         if self.outbox.held:
             self.outbox.send_held()

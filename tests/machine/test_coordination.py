@@ -345,7 +345,8 @@ def compare(log: Log, model: Model) -> None:
         assert [each.request for each in queue] == [t.request for t in model.queues[name]]
     deadlines = [*model.deadlines.values(), *(deadline for _, deadline in model.leases.values())]
     assert coordination.clock.next_deadline == min(deadlines, default=None)
-    assert coordination.clock.deadlines == len(deadlines)
+    assert len(coordination.clock.keys.entries) + len(coordination.clock.leases.entries) == len(deadlines)
+    assert bool(coordination.clock.deadlines) == bool(deadlines)
 
 
 @settings(max_examples=150)
@@ -409,7 +410,7 @@ def test_many_renewals_cost_no_memory() -> None:
     for now in range(0, 5000, 10):
         log.tick(now)
         log.perform(cmd.RenewLeases([1]))
-    assert len(clock.leases._heap) <= 2 * clock.deadlines + 64
+    assert len(clock.leases._heap) <= 2 * len(clock.leases.entries) + 64
 
 
 def test_what_needs_the_time() -> None:

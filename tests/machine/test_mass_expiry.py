@@ -108,7 +108,7 @@ def test_clearing_leaves_rows_to_later_ticks(fill, clear):
     assert not log.changes.system_rows
     for _ in range(2):
         state = log.machine.coordination
-        assert (log.map, state.clock.deadlines, state.queues.count("s/")) == ({}, 0, 0)
+        assert (log.map, state.clock.deadlines, state.queues.count("s/")) == ({}, set(), 0)
         log.reload()
     assert max(chain(*drain(log, 0))) <= 2 * PIECE
     assert not rows(log)

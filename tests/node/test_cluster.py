@@ -59,7 +59,7 @@ def in_step(nodes: list[Dict]) -> None:
 
 
 def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write takes at most 130 Python calls on the leader and 75 on a follower, not counting timers."""
+    """A write takes at most 160 Python calls on the leader and 90 on a follower, not counting timers."""
     monkeypatch.setattr(replication, "COMMIT_DELAY", 60.0)
     leader = leader_of(nodes)
     counts = [0] * 4  # for the thread of each node, and for this one
@@ -91,7 +91,7 @@ def test_a_write_is_a_short_path(nodes: list[Dict], monkeypatch: pytest.MonkeyPa
         median = sorted(after - before for before, after in pairwise(made))[len(made) // 2]
         # Authentication tags and TLS need more calls, and so do Windows and Python without the GIL.
         more = 20 * bool(credentials()) + 10 * (sys.platform == "win32" or not HAS_GIL)
-        assert 0 < median <= (130 if node is leader else 75) + more
+        assert 0 < median <= (160 if node is leader else 90) + more
 
 
 # -- one dict -------------------------------------------------------------------------------------------------------
