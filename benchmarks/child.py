@@ -343,7 +343,7 @@ class Jobs:
         """Send a byte to an echo server and wait for it, again and again, at the default switch interval."""
         await_default_interval()
         with socket.create_connection(("127.0.0.1", port)) as sock:
-            return run_paced(lambda: (sock.sendall(b"!"), sock.recv(1)), per_second, seconds)
+            return run_paced(lambda: sock.send(b"!") and sock.recv(1), per_second, seconds)
 
     def serve_flask(self) -> int:
         """Start the Flask application, and return its port."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from contextlib import suppress
 from typing import Any
 
 from replidict.fork_hooks import in_forked_child
@@ -21,17 +22,16 @@ SMALL_BYTES = 64 * 1024
 """Sending more than this takes long enough to let other threads run meanwhile."""
 
 _library: Any = None
-if sys.platform != "win32":
-    try:
-        import ctypes
+with suppress(ImportError, OSError, AttributeError):  # Python was built without `ctypes`, or linked statically
+    import ctypes
 
-        _library = ctypes.PyDLL(None, use_errno=True)
+    if sys.platform != "win32":
+        _loaded = ctypes.PyDLL(None, use_errno=True)
         # `recv` with no flags is `read`, and `send` is `write`, so these two functions serve both sockets and pipes.
-        for _function in _library.read, _library.write:
+        for _function in _loaded.read, _loaded.write:
             _function.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
             _function.restype = ctypes.c_ssize_t
-    except (ImportError, OSError, AttributeError):  # Python was built without `ctypes`, or linked statically
-        _library = None
+        _library = _loaded
 
 _busy: set[object] = set()
 in_forked_child(_busy.clear)

@@ -230,8 +230,8 @@ def _unless_daemon(others: Callable[[Any], object], failed: threading.ExceptHook
 def _begins(thread: threading.Thread) -> bool:
     """Wait up to `_FIRST_STEPS` seconds for a thread whose `Thread.start` was interrupted by an exception. Returns
     whether the thread has begun to run."""
-    patience = clock() + _FIRST_STEPS
-    while thread.ident is None and clock() < patience:
+    deadline = clock() + _FIRST_STEPS
+    while thread.ident is None and clock() < deadline:
         time.sleep(0.001)
     return thread.ident is not None
 
@@ -298,8 +298,8 @@ class OwnThread:
 def await_exit(thread: threading.Thread) -> None:
     """Wait for a thread to exit completely after its function has returned."""
     # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
-    patience = clock() + _LAST_STEPS
-    while thread.is_alive() and clock() < patience:
+    deadline = clock() + _LAST_STEPS
+    while thread.is_alive() and clock() < deadline:
         time.sleep(0.0001)
 
 

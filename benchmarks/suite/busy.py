@@ -70,7 +70,8 @@ def own_calls(settings: Settings, port: int, share: bool) -> Measured:
                     pace = {"per_second": rate, "seconds": seconds * (2 if threads > 1 else 1)}
                     trip = client.call("round_trips", port=port, **pace)["p50 ms"]
                     write, read = (client.call("paced", kind=kind, **pace) for kind in ("write", "read"))
-                    case = {"at": place, "computing threads": threads, "calls a second": rate or "back to back"}
+                    case: dict[str, str | int] = {"at": place, "computing threads": threads}
+                    case["calls a second"] = rate or "back to back"
                     figures = {"round trip ms": trip, "write ms": write["p50 ms"], "read ms": read["p50 ms"]}
                     figures |= {
                         "write / round trip": write["p50 ms"] / trip,
