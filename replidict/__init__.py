@@ -7,6 +7,7 @@ from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
 from replidict.api.locks import Held, Lock, Semaphore
 from replidict.api.queues import Job, Queue
+from replidict.api.registrations import Registration
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.streams import Entry, Following, Stream
 from replidict.api.transaction import Transaction
@@ -64,6 +65,7 @@ __all__ = [
     "OutcomeUnknown",
     "Queue",
     "ReadTimeout",
+    "Registration",
     "RemovedError",
     "ReplicatedDict",
     "ReplidictError",

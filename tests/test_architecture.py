@@ -98,6 +98,7 @@ FOR_COROUTINES_TOO = {
     "Lease": ["aio.leases", "api.leases"],
     "Lock": ["aio.locks", "api.locks"],
     "Queue": ["aio.queues", "api.queues"],
+    "Registration": ["aio.registrations", "api.registrations"],
     "Stream": ["aio.queues", "api.streams"],
     "Watch": ["aio.watch", "api.watch"],
 }

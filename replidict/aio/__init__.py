@@ -5,6 +5,20 @@ from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
 from replidict.aio.locks import Lock
 from replidict.aio.queues import Following, Job, Queue, Stream
+from replidict.aio.registrations import Registration
 from replidict.aio.watch import Watch
 
-__all__ = ["AsyncDict", "Following", "Job", "Leadership", "Lease", "Lock", "Queue", "Stream", "Watch", "attach", "open"]
+__all__ = [
+    "AsyncDict",
+    "Following",
+    "Job",
+    "Leadership",
+    "Lease",
+    "Lock",
+    "Queue",
+    "Registration",
+    "Stream",
+    "Watch",
+    "attach",
+    "open",
+]

@@ -24,6 +24,7 @@ from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
 from replidict.aio.locks import Lock
 from replidict.aio.queues import Queue, Stream
+from replidict.aio.registrations import Registration
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import Watch
 from replidict.api.core import ABSENT, D, K, Unpicklable, V, warn_of_attribute
@@ -553,6 +554,26 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         async def take() -> Lease:
             return Lease(driver, await driver.run(request_lease, seconds, driver.core.timeout))
+
+        return Taking(take)
+
+    def register(self, key: K, value: V, *, ttl: float = 10.0) -> Taking[Registration[V]]:
+        """Store a key that exists for as long as this process lives. See `ReplicatedDict.register`.
+
+        Returns:
+            An object for `await` or `async with`. Both store the key and return a `Registration`. `async with` also
+            closes it at the end of the block. If the call is cancelled, a key that was already stored is deleted.
+
+        Example:
+            >>> async with a.register("instances/web-3", {"port": 8000}):
+            ...     a["instances/web-3"]
+            {'port': 8000}
+        """
+        registration = Registration[V](self._driver, key, ttl)
+
+        async def take() -> Registration[V]:
+            await self._driver.run(registration._begin, value)
+            return registration
 
         return Taking(take)
 

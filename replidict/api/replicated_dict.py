@@ -39,6 +39,7 @@ from replidict.api.locks import (
     permit_spec,
 )
 from replidict.api.queues import Queue
+from replidict.api.registrations import Registration
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Transaction, check_page, conflict
@@ -1331,6 +1332,37 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             False
         """
         return Lease(self._core, self._core.run(request_lease, ttl_of(ttl), self._core.timeout))
+
+    def register(self, key: K, value: V, *, ttl: float = 10.0) -> Registration[V]:
+        """Store a key that exists for as long as this process lives, for service discovery.
+
+        The key is attached to a lease. If that is lost in an outage, the latest value is written again as soon as the
+        cluster can be reached.
+
+        Args:
+            key: The key. If it exists, this registration takes it over.
+            value: Its first value.
+            ttl: Seconds after which the key is deleted if this process has died or can't reach a majority.
+
+        Returns:
+            A `Registration`. In a `with` statement, it is closed at the end of the block.
+
+        Raises:
+            ValueError: `ttl` is not a positive number.
+            EncodingError, DiskFull: The key or the value can't be stored.
+            OutcomeUnknown: The key was not stored within the dict's timeout. If it is stored later, it is deleted.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> with d.register("instances/web-3", {"port": 8000}):
+            ...     d["instances/web-3"]
+            {'port': 8000}
+            >>> "instances/web-3" in d
+            False
+        """
+        registration = Registration(self._core, key, ttl)
+        self._core.run(registration._begin, value)
+        return registration
 
     # -- locks --------------------------------------------------------------------------------------------------------
 

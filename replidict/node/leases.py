@@ -86,6 +86,8 @@ class HeldLease:
         """Why the lease was lost, or an empty str. This is set right before `lost`."""
         self.expired = False
         """Whether the lease was lost without this process having ended it."""
+        self.on_acknowledged: Callable[[], object] = do_nothing
+        """Called by the node's thread when the lease has been granted, and after each renewal."""
 
     def count_from(self, sent: float) -> None:
         """Count the ttl from the time `sent`, at which the last acknowledged renewal was sent. All of these times are
@@ -298,6 +300,7 @@ class HeldLeases:
         lease.granted = True
         self._recheck(lease.id)  # if the answer is late, the lease may already have ended
         self.due = min(self.due, lease.renewal)
+        lease.on_acknowledged()
 
     def step(self) -> None:
         """Revoke leases that were not renewed in time, and renew those in use."""

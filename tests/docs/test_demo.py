@@ -27,7 +27,7 @@ DONE = {
     "chat": "300 lines, heard on three nodes in the same order: True",
     "cron": "machine [012] has stopped",
     "fenced_worker": "nothing is moved: the lock 'accounts' is not \\(or no longer\\) held with the token 1: .*",
-    "services": "and one is there, for .* s more at least, if nobody renewed it now",
+    "services": "one is draining: +10.0.0.2:25 draining",
     "job_queue": r"40 jobs, 40 done, by worker: .*",
     "schedule": r"(\d+) runs were due, \1 done, by node: .*",
     "settings": "in maintenance: False",

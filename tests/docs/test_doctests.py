@@ -37,6 +37,7 @@ NEVER_RAISES = {
     "Following.close",
     "Leadership.stop",
     "Lease.revoke",
+    "Registration.close",
     "ReplicatedDict.close",
     "ReplicatedDict.items",
     "ReplicatedDict.keys",

@@ -1,0 +1,296 @@
+"""`Registration`: a key that exists for as long as this process lives, and comes back after an outage.
+
+Rules:
+
+1. The key is attached to a lease of its own. If that lease is lost, a new one is requested, and the latest value is
+   written again.
+2. Only the node's thread writes the key, with one write at a time. So an old value never overwrites a newer one, and a
+   registration needs no thread of its own.
+3. A write whose outcome is unknown is repeated at once. If the cluster refuses a write, the previous value is restored
+   in this object. If the key is missing then, it is written again after the next renewal of the lease.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any, Generic, Self
+
+from replidict.api.core import DictCore, Unpicklable, V
+from replidict.errors import (
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    brief,
+    raise_copy,
+    waits_for_itself,
+)
+from replidict.logging_thread import Logger
+from replidict.machine import commands as cmd
+from replidict.node.arguments import ttl_of
+from replidict.node.calls import Prepared, rounded, why_unanswered
+from replidict.node.leases import HeldLease
+from replidict.node.local_node import OF_PARENT
+from replidict.node.operations import PLAIN, Modifiers
+from replidict.node.proposals import Write, result_of
+from replidict.node.waiting import Pending, Steps, Waiter, run
+from replidict.threads import in_node_thread
+
+logger = Logger(__name__)
+
+USER = 1
+"""The number under which a registration uses its lease."""
+
+
+class _Update(Pending):
+    """A caller that waits until its value, or a later one, is stored."""
+
+    error: ReplidictError | None = None
+
+
+class _Keeper:
+    """Keeps one key in the dict. Any thread may use `store`, `close` and `is_stored`. The rest is for the node's
+    thread."""
+
+    def __init__(self, core: DictCore[Any, Any], name: str, ttl: float) -> None:
+        self._node, self._name, self._ttl = core.node, name, ttl
+        self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
+        self._lease: HeldLease | None = None
+        self._latest: Prepared | None = None
+        self._stored: Prepared | None = None
+        self._stored_with: HeldLease | None = None
+        self._writing = False
+        self._updates: list[_Update] = []
+        self.closed = False
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the key has been written with a lease that is still valid."""
+        return self._stored_with is not None and self._node.leases.remaining(self._stored_with) > 0
+
+    def store(self, put: Prepared, update: _Update) -> None:
+        """Make `put` the latest value, and finish `update` when it is stored or refused."""
+
+        def accept() -> None:
+            self._latest = put
+            self._updates.append(update)
+            self._advance()
+
+        def called() -> None:
+            if self._node.failure is not None:
+                update.error = self._node.failure
+                update.finish()
+
+        self._node.call(accept, called)
+
+    def close(self, done: Callable[[], object]) -> None:
+        """Stop keeping the key, and revoke its lease. `done` is called when the key is gone."""
+        self.closed = True  # set this before reading `_lease`: `_ask` does it the other way round
+        if (lease := self._lease) is None:
+            done()
+        else:
+            self._node.leases.revoke(lease, "the registration was closed", done)
+        self._core = None
+
+    def _advance_soon(self) -> None:
+        """Have the node's thread call `_advance`. Any thread may call this."""
+
+        def called() -> None:
+            if self._node.failure is not None:
+                self._finish(self._node.failure)
+
+        try:
+            self._node.call(self._advance, called)
+        except ReplidictError as error:
+            self._finish(error)
+
+    def _advance(self) -> None:
+        """Request a lease or write the key, if that is needed and possible."""
+        lease = self._lease
+        try:
+            if self.closed:
+                raise LeaseLost(f"the registration of {self._name} is closed")
+            if self._writing or self._latest is None:
+                return
+            if lease is None or lease.why:
+                self._ask()
+            elif self._node.leases.remaining(lease) and (self._updates or self._stored_with is not lease):
+                self._write(self._latest, lease)
+        except ReplidictError as error:
+            self._finish(error)
+
+    def _ask(self) -> None:
+        def answered() -> None:
+            if isinstance(write.error, NotCommitted):  # after any other error, `lost` is called
+                self._refused(write.error, len(self._updates))
+
+        def lost(why: str) -> None:
+            if lease is not None and lease is self._stored_with and lease.expired:
+                logger.warning("the registration of %s has lapsed, and will be written again: %s", self._name, why)
+            self._advance_soon()
+
+        lease = None
+        lease, write = self._node.leases.ask(self._ttl, answered, {USER: lost})
+        lease.on_acknowledged = self._advance_soon
+        self._lease = lease
+        if self.closed:
+            self.close(self._advance_soon)
+
+    def _write(self, put: Prepared, lease: HeldLease) -> None:
+        served = len(self._updates)
+
+        def answered() -> None:
+            self._writing = False
+            try:
+                result_of(write)
+            except LeaseLost:
+                self._node.leases.expire(lease, "according to the log, it has ended")
+            except OutcomeUnknown:
+                pass
+            except ReplidictError as error:
+                self._refused(error, served)
+                return
+            else:
+                self._stored, self._stored_with = put, lease
+                self._finish(None, served)
+            self._advance_soon()
+
+        assert isinstance(put.operation, cmd.Put)
+        write = Write(Modifiers(lease=lease.id).on(put.operation), put.size, answered)
+        self._writing = True
+        try:
+            self._node.proposals.submit(write)
+        except ReplidictError:
+            self._writing = False
+            raise
+
+    def _refused(self, error: ReplidictError, served: int) -> None:
+        """Handle a write that was refused (rule 3). It was made for the first `served` callers."""
+        has_newer_value = len(self._updates) > served
+        if not served and self._node.failure is None:
+            logger.warning("the registration of %s can't be written again yet: %s", self._name, error)
+        elif not has_newer_value:
+            self._latest = self._stored
+        self._finish(error, served)
+        if has_newer_value or (self._lease is not None and self._lease.why):
+            self._advance_soon()
+
+    def _finish(self, error: ReplidictError | None, count: int | None = None) -> None:
+        """Answer the first `count` callers, or all of them."""
+        updates = self._updates[:count]
+        del self._updates[:count]
+        for update in updates:
+            update.error = error
+            update.finish()
+
+
+class BaseRegistration(Unpicklable, Generic[V]):
+    """The base class of `Registration` and of its asyncio counterpart."""
+
+    _instead = "call register() there"
+
+    def __init__(self, core: DictCore[Any, V], key: object, ttl: float) -> None:
+        self._node, self._timeout, self._operations = core.node, core.timeout, core.operations
+        self._key, self._process = key, os.getpid()
+        self._keeper = _Keeper(core, brief(key), ttl_of(ttl))
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the key's lease is known to be valid. False during an outage, and after `close`."""
+        return self._keeper.is_stored
+
+    def _begin(self, waiter: Waiter, value: V) -> Steps[None]:
+        try:
+            yield from waiter.until_loaded(self._timeout)
+            if not (yield from self._store(waiter, value)):
+                raise OutcomeUnknown(
+                    f"{brief(self._key)} was not registered within {rounded(self._timeout)} s, because "
+                    f"{why_unanswered(self._node, self._timeout)}. If the key still gets written, it is deleted again"
+                )
+        except BaseException:
+            self._keeper.close(waiter.wake)
+            raise
+
+    def _update(self, waiter: Waiter, value: V) -> Steps[None]:
+        if self._process != os.getpid():
+            raise LeaseLost(f"the registration of {brief(self._key)} can't be updated: {OF_PARENT}")
+        if not (yield from self._store(waiter, value)):
+            raise OutcomeUnknown(
+                f"the new value of {brief(self._key)} was not stored within {rounded(self._timeout)} s, because "
+                f"{why_unanswered(self._node, self._timeout)}. The registration will write it as soon as it can"
+            )
+
+    def _store(self, waiter: Waiter, value: V) -> Steps[bool]:
+        """Make `value` the latest value. Returns whether it was stored in time."""
+        if in_node_thread():
+            raise waits_for_itself(NotCommitted, "this value was not registered")
+        update = _Update(waiter)
+        self._keeper.store(self._operations.put(self._key, value, PLAIN), update)
+        is_answered = yield from update.wait(self._timeout)
+        if update.error is not None:
+            raise_copy(update.error)
+        return is_answered
+
+    def _close(self, waiter: Waiter) -> Steps[None]:
+        applied = Pending(waiter)
+        self._keeper.close(applied.finish)
+        if not in_node_thread():
+            yield from applied.wait(self._timeout)
+
+    def __repr__(self) -> str:
+        state = "closed" if self._keeper.closed else "registered" if self.is_registered else "lapsed"
+        return f"<{type(self).__name__} {brief(self._key)}, {state}>"
+
+
+class Registration(BaseRegistration[V]):
+    """A key that exists for as long as this process lives. Created by `ReplicatedDict.register`.
+
+    If the key expires during an outage, its latest value is written again as soon as that is possible. The registration
+    ends with `close`, at the end of its `with` block, or when the dict is closed. A child process that `os.fork`
+    creates does not inherit it.
+
+    Example:
+        >>> with d.register("instances/web-3", {"port": 8000}) as registration:
+        ...     registration.is_registered
+        True
+    """
+
+    def update(self, value: V) -> None:
+        """Store a new value under the key.
+
+        Args:
+            value: The value. It is also the one that is written again after an outage.
+
+        Raises:
+            OutcomeUnknown: The value was not stored within the dict's timeout. It will be, as soon as that is possible.
+            EncodingError, DiskFull: The value can't be stored. The registration keeps its previous value.
+            LeaseLost: The registration is closed, or belongs to the parent of this process.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> with d.register("instances/web-3", {"port": 8000}) as registration:
+            ...     registration.update({"port": 8001})
+            ...     d["instances/web-3"]
+            {'port': 8001}
+        """
+        run(self._node, self._update, value)
+
+    def close(self) -> None:
+        """End the registration, and delete its key. Does nothing if it has already ended.
+
+        The call waits until the key is deleted, up to the dict's timeout. Without a majority, the key is deleted later.
+
+        Example:
+            >>> registration = d.register("instances/web-3", {"port": 8000})
+            >>> registration.close()
+            >>> "instances/web-3" in d
+            False
+        """
+        run(self._node, self._close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()

@@ -1,0 +1,167 @@
+"""`register`: a key that exists for as long as its process lives."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, OutcomeUnknown, ReplicatedDict
+from replidict.api.internals import core_of
+from replidict.machine import commands as cmd
+from tests.support.clusters import QUICK, free_addresses, open_member, wait_until
+
+
+@pytest.fixture
+def d(own_or_attached):
+    return own_or_attached
+
+
+def end_leases(d):
+    """End this process's leases in the log, as their expiry does."""
+    leases = core_of(d).node.leases
+    ended = leases.held
+    leases.end(list(ended))
+    wait_until(lambda: not set(ended) & set(leases.held), "the leases have ended")
+
+
+def test_the_key_exists_until_the_registration_is_closed(d):
+    """A registration stores its key, updates it, and deletes it at the end. It can't be updated afterwards."""
+    with d.sub("instances/").register("web", {"port": 1}) as registration:
+        assert d["instances/web"] == {"port": 1} and registration.is_registered
+        registration.update({"port": 2})
+        assert d["instances/web"] == {"port": 2}
+    assert "instances/web" not in d and not registration.is_registered
+    registration.close()
+    with pytest.raises(LeaseLost, match="'web' is closed"):
+        registration.update({"port": 3})
+    assert not core_of(d).node.leases.held
+
+
+def test_coroutines(d):
+    """`register` works with `await` and with `async with`. A cancelled call leaves no key."""
+
+    async def main():
+        async with d.aio.register("a", 1) as registration:
+            await registration.update(2)
+            assert d["a"] == 2
+        await (await d.aio.register("b", 1)).close()
+        task = asyncio.ensure_future(d.aio.register("c", 1))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    asyncio.run(main())
+    wait_until(lambda: not core_of(d).node.leases.held and not d, "nothing is left")
+
+
+def test_the_latest_value_is_written_again(d):
+    """When the lease ends, the key comes back with its latest value, even if nothing refers to the registration."""
+    d.register("key", "first").update("latest")
+    gc.collect()
+    with d.watch("key") as watch:
+        end_leases(d)
+        changes = iter(watch)
+        assert [next(changes).events[0].value for _ in range(2)] == [None, "latest"]
+
+
+def test_an_old_value_never_overwrites_a_newer_one(d):
+    """Updates that race with the loss of the lease are stored in order."""
+    with d.register("key", 0) as registration, d.watch("key") as watch, ThreadPoolExecutor(1) as pool:
+        losses = pool.submit(lambda: [end_leases(d) for _ in range(20)])
+        last = 0
+        while not losses.done():
+            registration.update(last := last + 1)
+        losses.result()
+        registration.update(last + 1)
+        seen = [0]
+        for change in watch:
+            seen += [event.value for event in change.events if event.value is not None]
+            if seen[-1] > last:
+                break
+    assert seen == sorted(seen) and set(seen) == set(range(last + 2))
+
+
+def test_a_refused_value_is_forgotten(d):
+    """After an update that can't be stored, the previous value is the one that comes back. If that is refused too, the
+    registration tries again."""
+    refusals = []
+
+    def refuse(write):
+        if not isinstance(write.operation, cmd.Expiring) or len(refusals) == 2:
+            return False
+        refusals.append(write)
+        write.error, write.answered = DiskFull("the disk is full"), True
+        write.done()
+        return True
+
+    with d.register("key", "good", ttl=1.5) as registration:
+        with pytest.raises(EncodingError):
+            registration.update(object())
+        core_of(d).node.proposals.intercept = refuse
+        with pytest.raises(DiskFull):
+            registration.update("refused")
+        end_leases(d)
+        wait_until(lambda: len(refusals) == 2 and registration.is_registered, "the key is back", 30)
+        assert d["key"] == "good"
+
+
+def test_bad_arguments(d):
+    """Nothing is left of a registration whose arguments are invalid."""
+    with pytest.raises(ValueError, match="ttl"):
+        d.register("key", 1, ttl=0)
+    with pytest.raises(EncodingError):
+        d.register("key", object())
+    assert not d and not core_of(d).node.leases.held
+
+
+def test_an_outage(tmp_path, caplog):
+    """An update during an outage raises an error, but is stored afterwards. A registration that failed is not."""
+    addresses = free_addresses(2)
+    with open_member(tmp_path, addresses, 0, options=QUICK, timeout=60) as d:
+        with open_member(tmp_path, addresses, 1, options=QUICK):
+            assert d.wait_ready(60)
+            registration = d.register("key", "before", ttl=1)
+        wait_until(lambda: "'key' has lapsed" in caplog.text, "the lease is lost")
+        assert not registration.is_registered
+        registration._timeout = core_of(d).timeout = 0.1
+        with pytest.raises(OutcomeUnknown, match="as soon as it can"):
+            registration.update("during")
+        with pytest.raises(OutcomeUnknown, match="was not registered"):
+            d.register("other", 1)
+        with open_member(tmp_path, addresses, 1, options=QUICK) as other:
+            wait_until(lambda: dict(other.items()) == {"key": "during"}, "the key is back")
+
+
+def test_closing_the_dict(tmp_path):
+    """Closing the dict deletes the key."""
+    with ReplicatedDict(tmp_path) as d:
+        registration = d.register("key", 1)
+    with pytest.raises(ClosedError):
+        registration.update(2)
+    registration.close()
+    with ReplicatedDict(tmp_path) as d:
+        assert "key" not in d
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="no fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_leaves_the_key_alone(d):
+    """A child can neither update nor end the registration of its parent."""
+    with d.register("key", 1) as registration:
+        if (child := os.fork()) == 0:
+            status = 1
+            try:
+                with pytest.raises(LeaseLost, match="forked"):
+                    registration.update(2)
+                registration.close()
+                status = 0
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+        assert d.get("key", linearizable=True) == 1
