@@ -72,6 +72,8 @@ def status(client: Client, as_json: bool) -> None:
         *([("", f"{found.differing} other members have a different one")] if found.differing else []),
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),
         ("log", f"{found.log_entries} entries, {size(found.log_bytes)}"),
+        ("waits", f"{found.disk_wait * 1e3:.1f} ms for its disk, {found.gil_wait * 1e3:.1f} ms for the GIL"),
+        *([("priority", found.leader_priority)] if found.leader_priority != 1 else []),
         *([("room", _room(found.room_bytes))] if found.room_bytes is not None else []),
         *([("certificate", f"expires on {timestamp(found.certificate_ends)}")] if found.certificate_ends else []),
     ])  # fmt: skip

@@ -282,11 +282,12 @@ def keys(
 def _decoded(entries: Iterator[msg.EncodedEntry]) -> Iterator[tuple[Any, Any]]:
     """Decode entries, and yield (key, value) pairs. The values are None if only keys were requested."""
     for entry in entries:
+        key: Any = entry.key
         try:
             key = decode_key(entry.key)
             yield key, None if entry.value is None else value_of(decode, key, entry.value)
-        except EncodingError as error:  # written by a later release, or uses a time zone unknown to this machine
-            click.echo(f"Warning: skipped a key that can't be decoded here: {brief(entry.key)}: {error}", err=True)
+        except EncodingError as error:  # written by a later release or another codec, or uses an unknown time zone
+            click.echo(f"Warning: skipped the key {brief(key)}: {error}", err=True)
 
 
 def _pages(

@@ -22,6 +22,7 @@ from decimal import Decimal
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.cache.backends.redis import RedisSerializer
 from django.core.exceptions import ImproperlyConfigured
@@ -32,7 +33,7 @@ from replidict.contrib.entries import TimedEntries, ttl_of
 from replidict.contrib.keys import fitted
 from replidict.contrib.opened import ErrorsWithoutKeys, close_all, completed, linearizable_of, opened
 
-__all__ = ["ReplidictCache", "close_all"]
+__all__ = ["ReplidictCache", "SessionStore", "close_all"]
 
 PLAIN, PICKLED = "django.cache/", "django.cache.pickle/"
 """The key prefixes: `PICKLED` for caches with the option `pickle`, and `PLAIN` for all others."""
@@ -229,3 +230,25 @@ class ReplidictCache(BaseCache):
         if len(present) >= most:
             present.sort(key=entries.expiry)
             entries.delete_many(present[: len(present) // self._cull_frequency] if self._cull_frequency else present)
+
+
+class SessionStore(CacheSessionStore):
+    """Django's sessions in the cache, but safe from outages: `SESSION_ENGINE = "replidict.contrib.django"`.
+
+    Django's own engine takes any error of the cache for a missing session, and deletes the user's cookie. This one
+    raises the error instead, so the request fails, and the user is still logged in when the cluster is back. Both
+    engines store sessions in the same way.
+    """
+
+    _cache: BaseCache
+
+    @override
+    def load(self) -> dict[str, Any]:
+        found: dict[str, Any] | None = self._cache.get(self.cache_key)
+        if found is None:
+            self._session_key = None
+        return found or {}
+
+    @override
+    async def aload(self) -> dict[str, Any]:
+        return await sync_to_async(self.load, thread_sensitive=True)()

@@ -77,7 +77,18 @@ class LabelledCodec:
                 raise self._mismatch("another custom codec")
         elif self._is_fully_labelled() and not self._can_read(_BUILT_IN[_parts(self._own_label())[0]], built_in=True):
             raise self._mismatch("the built-in codec")
-        return self._codec.decode(encoded)
+        value = self._codec.decode(encoded)
+        # Decoding the sample is not enough: any MessagePack codec does, but misreads a tuple or a `Decimal`.
+        if not label and self._is_fully_labelled() and not _is_built_in(value, data) and not self._would_write(data):
+            raise self._mismatch("the built-in codec")
+        return value
+
+    def _would_write(self, data: bytes) -> bool:
+        """Whether this codec stores the built-in codec's value of these bytes as the same bytes (rule 3)."""
+        try:
+            return self._codec.encode(DEFAULT_CODEC.decode(data)) == data
+        except Exception:  # noqa: BLE001 -- a program's codec may raise anything
+            return False
 
     def _mismatch(self, writer: str) -> EncodingError:
         return EncodingError(f"it was written with {writer}, and this program has codec={type(self._codec).__name__}")

@@ -94,7 +94,7 @@ class FeatureLevel:
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         if all(peer.connected and (just_founded or engine.replication.rounds.answered.get(peer, 0)) for peer in peers):
             level = min([self.release.level, *(_known(peer).level for peer in peers)])
-        if level > engine.machine.level and self._proposed != (engine.state.term, level):
+        if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
             engine.propose(cmd.encode(cmd.RaiseLevel(level)))

@@ -244,7 +244,7 @@ def test_a_key_that_the_command_cannot_decode(capsys: pytest.CaptureFixture[str]
     """`replidict keys` lists the other keys, and reports the skipped one on standard error."""
     entries = [EncodedEntry(key, None) for key in (encode_key("a"), b"\xc7\x00\x7f", encode_key("b"))]
     assert list(_decoded(iter(entries))) == [("a", None), ("b", None)]
-    assert "skipped a key" in (said := capsys.readouterr().err) and "x7f" in said
+    assert "skipped the key" in (warning := capsys.readouterr().err) and "x7f" in warning
 
 
 def test_many_pop_at_once(tmp_path: Path) -> None:

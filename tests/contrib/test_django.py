@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -116,3 +118,35 @@ def test_open_needs_no_majority(tmp_path):
     ReplidictCache(tmp_path, {"OPTIONS": {**QUICK, "address": addresses[0], "peers": addresses, "share": False}}).open()
     with pytest.raises(ReplidictError, match="open"):
         ReplicatedDict(tmp_path, address=addresses[0], peers=addresses)
+
+
+SESSIONS = """
+import asyncio, sys
+from importlib import import_module
+from unittest import mock
+import pytest
+from django.conf import settings
+from replidict import ReadTimeout, ReplicatedDict
+
+cache = {"BACKEND": "replidict.contrib.django.ReplidictCache", "LOCATION": sys.argv[1], "OPTIONS": {"share": False}}
+settings.configure(CACHES={"default": cache}, SECRET_KEY="x")
+Ours = import_module("replidict.contrib.django").SessionStore
+Djangos = import_module("django.contrib.sessions.backends.cache").SessionStore
+session = Djangos()
+session["user"] = "ann"
+session.save()
+key = session.session_key
+with mock.patch.object(ReplicatedDict, "barrier", side_effect=ReadTimeout("no majority")):
+    for load in (Ours(key).load, lambda: asyncio.run(Ours(key).aload())):
+        with pytest.raises(ReadTimeout):
+            load()
+assert Ours(key)["user"] == "ann"
+unknown = Ours("x" * 32)
+assert unknown.load() == {} and unknown.session_key is None
+"""
+
+
+def test_an_outage_logs_nobody_out(tmp_path: Path) -> None:
+    """The session engine raises the cache's error instead of dropping the session. It reads the sessions of Django's
+    engine, and still drops an unknown session key."""
+    subprocess.run([sys.executable, "-c", SESSIONS, str(tmp_path)], check=True, timeout=120)
