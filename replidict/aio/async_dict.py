@@ -27,7 +27,7 @@ from replidict.aio.queues import Queue, Stream
 from replidict.aio.registrations import Registration
 from replidict.aio.waiting import Driver
 from replidict.aio.watch import Watch
-from replidict.api.core import ABSENT, D, K, Unpicklable, V, warn_of_attribute
+from replidict.api.core import ABSENT, D, K, T, Unpicklable, V, warn_of_attribute
 from replidict.api.internals import core_of
 from replidict.api.leases import BaseLease, request_lease
 from replidict.api.locks import (
@@ -49,6 +49,8 @@ from replidict.node.waiting import Arguments, Returned, Waiter, is_loading
 from replidict.status import LockInfo, Member, Status
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from replidict.api.core import Pairs
 
 
@@ -119,9 +121,17 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """Return the seconds until a key expires, or None if it is permanent. See `ReplicatedDict.ttl`."""
         return self.sync.ttl(key)
 
-    def sub(self, prefix: str) -> AsyncDict[str, V]:
+    @overload
+    def sub(self, prefix: str, *, type: None = None) -> AsyncDict[str, V]: ...
+    @overload
+    def sub(self, prefix: str, *, type: type[T]) -> AsyncDict[str, T]: ...
+    @overload
+    def sub(self, prefix: str, *, type: TypeForm[T]) -> AsyncDict[str, T]: ...
+    @overload
+    def sub(self, prefix: str, *, type: object) -> AsyncDict[str, Any]: ...
+    def sub(self, prefix: str, *, type: Any = None) -> AsyncDict[str, Any]:
         """Return a dict that contains only the keys that begin with `prefix`. See `ReplicatedDict.sub`."""
-        return self.sync.sub(prefix).aio
+        return self.sync.sub(prefix, type=type).aio
 
     @property
     def revision(self) -> int:
@@ -525,13 +535,32 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     # -- streams and queues --------------------------------------------------------------------------------------------
 
-    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
+    @overload
+    def stream(self, prefix: str, *, type: None = None, keep: int | None = ...) -> Stream[V]: ...
+    @overload
+    def stream(self, prefix: str, *, type: type[T], keep: int | None = ...) -> Stream[T]: ...
+    @overload
+    def stream(self, prefix: str, *, type: TypeForm[T], keep: int | None = ...) -> Stream[T]: ...
+    @overload
+    def stream(self, prefix: str, *, type: object, keep: int | None = ...) -> Stream[Any]: ...
+    def stream(self, prefix: str, *, type: Any = None, keep: int | None = None) -> Stream[Any]:
         """Return a numbered history of values under a prefix. See `ReplicatedDict.stream`."""
-        return Stream(self, prefix, keep)
+        return Stream(self._for_entries(prefix, type), prefix, keep)
 
-    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
+    @overload
+    def queue(self, prefix: str, *, type: None = None, ttl: float = ...) -> Queue[V]: ...
+    @overload
+    def queue(self, prefix: str, *, type: type[T], ttl: float = ...) -> Queue[T]: ...
+    @overload
+    def queue(self, prefix: str, *, type: TypeForm[T], ttl: float = ...) -> Queue[T]: ...
+    @overload
+    def queue(self, prefix: str, *, type: object, ttl: float = ...) -> Queue[Any]: ...
+    def queue(self, prefix: str, *, type: Any = None, ttl: float = 10.0) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
-        return Queue(self, prefix, ttl)
+        return Queue(self._for_entries(prefix, type), prefix, ttl)
+
+    def _for_entries(self, prefix: str, kind: Any) -> AsyncDict[Any, Any]:
+        return self.sync._for_entries(prefix, kind).aio
 
     # -- leases, locks and leaders -------------------------------------------------------------------------------------
 

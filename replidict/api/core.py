@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from replidict.machine.codec import Codec
 from replidict.machine.custom_codec import labelled
-from replidict.node.arguments import seconds_of
+from replidict.node.arguments import seconds_of, text_of
 from replidict.node.backups import Backup
 from replidict.node.calls import is_current, is_recent
 from replidict.node.futures import Futures
@@ -31,6 +31,7 @@ from replidict.status import Member, Status
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 D = TypeVar("D")
+T = TypeVar("T")
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
@@ -106,14 +107,22 @@ class DictCore(Generic[K, V]):
     """The state of one open dict or sub-dict. The node stays open as long as something refers to its core."""
 
     def __init__(
-        self, host: Host, codec: Codec, options: Options, timeout: float, keyspace: Keyspace | None = None
+        self,
+        host: Host,
+        codec: Codec,
+        options: Options,
+        timeout: float,
+        view: tuple[Keyspace, ValueCodec] | None = None,
     ) -> None:
-        """`keyspace` defaults to the whole dict."""
+        """`view` defaults to the whole dict, without a type."""
         self.host, self.node, self.options, self.timeout = host, host.node, options, timeout
-        self.keyspace = keyspace or Keyspace(self.node.machine, options)
-        self.codec = ValueCodec(labelled(codec, self.node.machine.is_fully_labelled), options)
+        machine = self.node.machine
+        self.keyspace, self.codec = view or (
+            Keyspace(machine, options),
+            ValueCodec(labelled(codec, machine.is_fully_labelled), options),
+        )
         self.operations = Operations[K, V](self.node, self.keyspace, self.codec)
-        self.parent: DictCore[Any, V] | None = None
+        self.parent: DictCore[Any, Any] | None = None
         """For a sub-dict, the core that it was made from. This reference keeps the node open."""
 
     @classmethod
@@ -125,11 +134,19 @@ class DictCore(Generic[K, V]):
         weakref.finalize(core, host.close_unreferenced).atexit = False
         return core
 
-    def sub(self, prefix: str) -> DictCore[str, V]:
-        """Return the core of a sub-dict."""
-        core: DictCore[Any, V] = type(self)(
-            self.host, self.codec.codec, self.options, self.timeout, self.keyspace.sub(prefix)
-        )
+    def sub(self, prefix: str, kind: Any = None) -> DictCore[str, Any]:
+        """Return the core of a sub-dict. `kind` is its `type=`."""
+        keyspace = self.keyspace.sub(prefix)
+        return self._view(keyspace, self.codec.for_view(keyspace, kind))
+
+    def for_entries(self, prefix: str, kind: Any) -> DictCore[K, Any]:
+        """Return the core for a queue or a stream, whose codec takes full keys. `kind` is its `type=`."""
+        entries = self.keyspace.full_prefix(text_of(prefix, "prefix", 1))
+        codec = self.codec.for_view(self.keyspace.whole, kind, entries)
+        return self if codec is self.codec else self._view(self.keyspace, codec)
+
+    def _view(self, keyspace: Keyspace, codec: ValueCodec) -> DictCore[Any, Any]:
+        core: DictCore[Any, Any] = type(self)(self.host, codec.codec, self.options, self.timeout, (keyspace, codec))
         core.parent = self
         return core
 

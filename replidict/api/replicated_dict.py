@@ -28,7 +28,7 @@ from typing import (
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, DictCore, K, V, warn_of_attribute
+from replidict.api.core import ABSENT, D, DictCore, K, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, request_lease
 from replidict.api.locks import (
@@ -88,6 +88,8 @@ from replidict.storage.directory import absolute
 from replidict.storage.snapshot import restore
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from replidict.aio.async_dict import AsyncDict
     from replidict.api.core import Pairs
 
@@ -251,7 +253,15 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             warn_of_attribute(self, name)
             super().__setattr__(name, value)
 
-    def sub(self, prefix: str) -> SubDict[V]:
+    @overload
+    def sub(self, prefix: str, *, type: None = None) -> SubDict[V]: ...
+    @overload
+    def sub(self, prefix: str, *, type: type[T]) -> SubDict[T]: ...
+    @overload
+    def sub(self, prefix: str, *, type: TypeForm[T]) -> SubDict[T]: ...
+    @overload
+    def sub(self, prefix: str, *, type: object) -> SubDict[Any]: ...
+    def sub(self, prefix: str, *, type: Any = None) -> SubDict[Any]:
         """Return a dict that contains only the keys that begin with `prefix`.
 
         `d.sub("users/")["alice"]` is `d["users/alice"]`. The result has the same methods as this dict, but they take
@@ -262,12 +272,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         Args:
             prefix: The prefix of the keys. It should end with a separator such as "/", because "user" would
                 also match "users/alice".
+            type: The type of the values: a dataclass, pydantic model, attrs class, `msgspec.Struct`, `NamedTuple`,
+                `TypedDict` or enum, or a container or union of them. Values are stored as plain data, and are validated
+                when they are written and read. By default, the type of this dict is inherited; `Any` means no type.
 
         Returns:
             A `SubDict`. It keeps this dict open, and need not be closed itself.
 
         Raises:
             ValueError: `prefix` is not a str, or is empty.
+            TypeError: `type` is not supported.
 
         Example:
             >>> users = d.sub("users/")
@@ -277,10 +291,18 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> users.clear()
             >>> "users/alice" in d
             False
+
+            >>> from dataclasses import dataclass
+            >>> @dataclass
+            ... class Point:
+            ...     x: int
+            ...     y: int
+            >>> points = d.sub("points/", type=Point)
+            >>> points["home"] = Point(1, 2)
+            >>> points["home"], d["points/home"]
+            (Point(x=1, y=2), {'x': 1, 'y': 2})
         """
-        if not isinstance(prefix, str) or not prefix:
-            raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
-        return SubDict(self._core.sub(prefix))
+        return SubDict(self._core.sub(prefix, type))
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -719,8 +741,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """Atomically increment the value of a key.
 
         The type of the sum is the same as in Python: an int plus a float is a float, an int plus a Decimal is a
-        Decimal. Decimal sums are exact, up to 600 digits, and ignore the decimal context. With a custom `codec`, this
-        process computes the sum, stores it only if the value has not changed meanwhile, and retries otherwise.
+        Decimal. Decimal sums are exact, up to 600 digits, and ignore the decimal context. With a custom `codec` or a
+        `type`, this process computes the sum, stores it only if the value has not changed meanwhile, and retries
+        otherwise.
 
         Args:
             key: The key, as for `set`.
@@ -1204,11 +1227,20 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         warn_of_pattern(self._core.keyspace, key, prefix)
         return Watch(self._core, key, prefix, after, snapshot, resync)
 
-    def stream(self, prefix: str, *, keep: int | None = None) -> Stream[V]:
+    @overload
+    def stream(self, prefix: str, *, type: None = None, keep: int | None = ...) -> Stream[V]: ...
+    @overload
+    def stream(self, prefix: str, *, type: type[T], keep: int | None = ...) -> Stream[T]: ...
+    @overload
+    def stream(self, prefix: str, *, type: TypeForm[T], keep: int | None = ...) -> Stream[T]: ...
+    @overload
+    def stream(self, prefix: str, *, type: object, keep: int | None = ...) -> Stream[Any]: ...
+    def stream(self, prefix: str, *, type: Any = None, keep: int | None = None) -> Stream[Any]:
         """Return the stream with this prefix: a numbered history of values that any node can follow.
 
         Args:
             prefix: The prefix of the entries' keys, such as "audit/".
+            type: The type of the values, as for `sub`.
             keep: How many entries to keep, or None for all. If there are more, each append removes the oldest ones.
 
         Returns:
@@ -1216,19 +1248,29 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             ValueError: An argument is invalid.
+            TypeError: `type` is not supported.
 
         Example:
             >>> audit = d.stream("audit/", keep=10_000)
             >>> audit.append({"user": "alice", "did": "log in"})
             1
         """
-        return Stream(self, prefix, keep)
+        return Stream(self._for_entries(prefix, type), prefix, keep)
 
-    def queue(self, prefix: str, *, ttl: float = 10.0) -> Queue[V]:
+    @overload
+    def queue(self, prefix: str, *, type: None = None, ttl: float = ...) -> Queue[V]: ...
+    @overload
+    def queue(self, prefix: str, *, type: type[T], ttl: float = ...) -> Queue[T]: ...
+    @overload
+    def queue(self, prefix: str, *, type: TypeForm[T], ttl: float = ...) -> Queue[T]: ...
+    @overload
+    def queue(self, prefix: str, *, type: object, ttl: float = ...) -> Queue[Any]: ...
+    def queue(self, prefix: str, *, type: Any = None, ttl: float = 10.0) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node.
 
         Args:
             prefix: The prefix of the jobs' keys, such as "thumbnails/".
+            type: The type of the values, as for `sub`.
             ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
 
         Returns:
@@ -1236,6 +1278,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Raises:
             ValueError: An argument is invalid.
+            TypeError: `type` is not supported.
 
         Example:
             >>> jobs = d.queue("thumbnails/")
@@ -1247,7 +1290,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> len(jobs)
             0
         """
-        return Queue(self, prefix, ttl)
+        return Queue(self._for_entries(prefix, type), prefix, ttl)
+
+    def _for_entries(self, prefix: str, kind: Any) -> ReplicatedDict[Any, Any]:
+        """Return the dict through which a queue or a stream converts its values."""
+        core: DictCore[Any, Any] = self._core.for_entries(prefix, kind)
+        return self if core is self._core else SubDict(core)
 
     # -- keys that expire ---------------------------------------------------------------------------------------------
 

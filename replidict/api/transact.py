@@ -61,7 +61,7 @@ class Body:
 
     def __init__(self, core: DictCore[Any, Any]) -> None:
         self.state = TransactionState(core.node, core.keyspace, core.codec)
-        self.transaction: Transaction[Any, Any] = Transaction(self.state)
+        self.transaction: Transaction[Any, Any] = Transaction(self.state, core.keyspace, core.codec)
         self._reads = self.state.reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
 
 from typing_extensions import override
 
-from replidict.api.core import ABSENT, D, K, Unpicklable, V
+from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
 from replidict.api.leases import BaseLease
 from replidict.api.views import Items, Keys, Values
 from replidict.api.write_options import modifiers_of
@@ -45,6 +45,8 @@ from replidict.node.value_codec import ValueCodec
 from replidict.node.waiting import Steps, Waiter
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from replidict.api.core import Pairs
 
 
@@ -53,7 +55,8 @@ if TYPE_CHECKING:
 # `OwnWrites`: the writes of a transaction. The transaction's own reads see them even before they are committed.
 
 
-OwnWrite: TypeAlias = cmd.Put | cmd.Delete | cmd.Increment | cmd.Expiring
+Store: TypeAlias = cmd.Put | cmd.Increment | cmd.Rewrite | cmd.Expiring
+OwnWrite: TypeAlias = Store | cmd.Delete
 
 
 class Own:
@@ -73,9 +76,9 @@ class Own:
 
 
 class OwnWrites(dict[Hashable, Own]):
-    """The writes of one transaction, by key. New keys are in insertion order."""
+    """The writes of one transaction, by full key. New keys are in insertion order."""
 
-    def store(self, key: Hashable, operation: cmd.Put | cmd.Increment | cmd.Expiring, data: bytes) -> None:
+    def store(self, key: Hashable, operation: Store, data: bytes) -> None:
         """Add an operation that changes the value of a key. `data` is the resulting encoded value."""
         own = self.get(key)
         if own is None:
@@ -85,7 +88,7 @@ class OwnWrites(dict[Hashable, Own]):
             del self[key]
             self[key] = own
             own.moved = True
-        elif not isinstance(operation, cmd.Increment):
+        elif not isinstance(operation, cmd.Increment | cmd.Rewrite):
             # This write replaces the earlier ones, but keeps the original key object, as `dict` does.
             operation = _with_key_of(own.operations[own.moved], operation)
             del own.operations[own.moved :]
@@ -141,7 +144,7 @@ class Commit:
 
     def set(self, key: Hashable, value: Any) -> None:
         """Add a write that stores a value."""
-        self.writes.append(cmd.Put(self._keyspace.encode(key), self._codec.encode(value)))
+        self.writes.append(cmd.Put(self._keyspace.encode(key), self._codec.encode(value, key)))
 
     def discard(self, key: Hashable) -> None:
         """Add a write that removes a key if it is present."""
@@ -183,7 +186,7 @@ class Commit:
         changed = conflicts(asked, machine.readable, machine.settled)
         if changed is not None:
             raise conflict([self._keyspace.decode(key) for key in changed])
-        return with_sums(asked, machine, self._codec)
+        return with_sums(asked, machine, self._codec.for_view(self._keyspace.whole))
 
     def operation(self) -> tuple[cmd.Transact, int]:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
@@ -233,12 +236,14 @@ def conflict(
 
 
 class TransactionState:
-    """What one run of a transaction's body has read and written, and whether it has ended."""
+    """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
+    share it, so it works with full keys and without a type."""
 
     def __init__(self, node: LocalNode, keyspace: Keyspace, codec: ValueCodec) -> None:
         """Raises the error that stopped the node, if it has stopped."""
-        self.node, self.keyspace, self.codec = node, keyspace, codec
-        self.reads, self.writes = ReadSet(keyspace), OwnWrites()
+        self.node, self.keyspace = node, keyspace.whole
+        self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Any)
+        self.reads, self.writes = ReadSet(self.keyspace), OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
         self.afterwards: list[Callable[[], object]] = []
@@ -276,7 +281,7 @@ class TransactionState:
 
     def command(self) -> Commit:
         """Return the command that commits the transaction."""
-        commit = Commit(self.keyspace.whole, self.codec)  # a conflict names its keys with their prefix
+        commit = Commit(self.keyspace, self.codec)
         commit.checks = self.reads.checks
         commit.whole = self.reads.revision if self.reads.whole else None
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
@@ -324,8 +329,55 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     _instead = "dict(t) is a plain dict with its pairs"
 
-    def __init__(self, state: TransactionState) -> None:
-        self._state, self._reads, self._own, self._codec = state, state.reads, state.writes, state.codec
+    def __init__(
+        self, state: TransactionState, keyspace: Keyspace | None = None, codec: ValueCodec | None = None
+    ) -> None:
+        self._state, self._reads, self._own = state, state.reads, state.writes
+        self._keyspace, self._codec = keyspace or state.keyspace, codec or state.codec
+        self._prefix = self._keyspace.prefix
+
+    @overload
+    def sub(self, prefix: HasCore[T], *, type: None = None) -> Transaction[str, T]: ...
+    @overload
+    def sub(self, prefix: str, *, type: None = None) -> Transaction[str, V]: ...
+    @overload
+    def sub(self, prefix: str | HasCore[Any], *, type: type[T]) -> Transaction[str, T]: ...
+    @overload
+    def sub(self, prefix: str | HasCore[Any], *, type: TypeForm[T]) -> Transaction[str, T]: ...
+    @overload
+    def sub(self, prefix: str | HasCore[Any], *, type: object) -> Transaction[str, Any]: ...
+    def sub(self, prefix: str | HasCore[Any], *, type: Any = None) -> Transaction[str, Any]:
+        """Return a view of this transaction that contains only the keys with a prefix: see `ReplicatedDict.sub`.
+
+        What is read and written through the view is part of this transaction.
+
+        Args:
+            prefix: The prefix of the keys. Or a sub-dict, whose prefix and type are then used. It may be any sub-dict
+                of the same dict, even if the transaction began on another one.
+            type: The type of the values, as for `ReplicatedDict.sub`.
+
+        Raises:
+            ValueError: `prefix` is neither a sub-dict nor a str, or is empty.
+            TypeError: `type` is not supported.
+            ReplidictError: The transaction has ended, or the sub-dict belongs to another dict.
+
+        Example:
+            >>> stock = d.sub("stock/", type=int)
+            >>> stock["apples"] = 3
+            >>> with d.transaction() as t:
+            ...     t.sub(stock)["apples"] -= 1
+            ...     t.sub("orders/")["7"] = "apples"
+            >>> d.snapshot()
+            {'stock/apples': 2, 'orders/7': 'apples'}
+        """
+        self._state.check_open()
+        if isinstance(prefix, Reversible) and (core := getattr(prefix, "_core", None)) is not None:
+            if core.node is not self._state.node:
+                raise ReplidictError("the transaction and the sub-dict belong to different dicts: nothing was done")
+            keyspace, codec = core.keyspace, core.codec
+        else:
+            keyspace, codec = self._keyspace.sub(prefix), self._codec  # type: ignore[arg-type]  # `sub` checks it
+        return Transaction(self._state, keyspace, codec.for_view(keyspace, type))
 
     @property
     def revision(self) -> int:
@@ -342,6 +394,11 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """Return the encoded value of a key, including the transaction's own writes, or None if the key is absent."""
         if self._state.over:
             self._state.check_open()
+        if self._prefix:
+            if not isinstance(key, str):
+                hash(key)  # raises `TypeError`, as a dict does
+                return None
+            key = self._keyspace.full_key(key)
         own = self._own.get(key)
         if own is not None:
             return own.value
@@ -352,7 +409,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """Return the content of the dict, including the transaction's own writes. The result maps each key, in the
         dict's order, to an object whose `value` is the encoded value."""
         self._state.check_open()
-        return self._own.over(self._reads.everything())
+        return self._keyspace.own_part(self._own.over(self._reads.everything(self._prefix)))
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -370,7 +427,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     @override
     def __len__(self) -> int:
         self._state.check_open()
-        if self._reads.copy is not None:
+        if self._prefix or self._reads.copy_with("") is not None:
             return len(self._snapshot())
         return self._reads.count({key: mine.value is not None for key, mine in self._own.items()})
 
@@ -424,6 +481,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         self._state.check_open()
         check_page(prefix, after, limit)
+        keyspace = self._keyspace
+        prefix, after = keyspace.full_prefix(prefix), None if after is None else keyspace.full_key(after)
 
         def wanted(key: Hashable) -> TypeGuard[str]:
             if type(key) is not str or not key.startswith(prefix):
@@ -431,13 +490,14 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             return after is None or (key < after if reverse else key > after)
 
         own = {key: mine for key, mine in self._own.items() if wanted(key)}
-        if (copy := self._reads.copy) is not None:
+        if (copy := self._reads.copy_with(prefix)) is not None:
             base: list[tuple[str, Any]] = [(key, item) for key, item in copy.items() if wanted(key)]
         else:
             base = self._reads.page(prefix, after, None if limit is None else limit + len(own), reverse)
         found = {key: item for key, item in base if key not in own}
         found |= {key: mine for key, mine in own.items() if mine.value is not None}
-        return [(key, self._codec.decode(key, found[key].value)) for key in sorted(found, reverse=reverse)[:limit]]
+        page = keyspace.own_part({key: found[key] for key in sorted(found, reverse=reverse)[:limit]})
+        return [(key, self._codec.decode(key, item.value)) for key, item in page.items()]
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -458,13 +518,13 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._store(key, value, modifiers_of(ttl, lease))
 
     def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
-        data = self._codec.encode(value)
-        self._write(key, modifiers.expiring(cmd.Put(self._reads.encoded(key), data)), data)
+        data, full_key = self._codec.encode(value, key), self._keyspace.full_key(key) if self._prefix else key
+        self._write(full_key, modifiers.expiring(cmd.Put(self._reads.encoded(full_key), data)), data)
 
-    def _write(self, key: Hashable, operation: cmd.Put | cmd.Increment | cmd.Expiring, data: bytes) -> None:
+    def _write(self, full_key: Hashable, operation: Store, data: bytes) -> None:
         if self._state.over:
             self._state.check_open()
-        self._own.store(key, operation, data)
+        self._own.store(full_key, operation, data)
 
     @override
     def __setitem__(self, key: K, value: V) -> None:
@@ -474,9 +534,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def __delitem__(self, key: K) -> None:
         if self._value_of(key) is None:
             raise KeyError(key)
-        encoded = self._reads.found(key)
+        full_key = self._keyspace.full_key(key) if self._prefix else key
+        encoded = self._reads.found(full_key)
         assert encoded is not None  # the key exists, so it can be encoded
-        self._own[key] = Own(None, cmd.Delete(encoded))
+        self._own[full_key] = Own(None, cmd.Delete(encoded))
 
     @overload
     def pop(self, key: K, /) -> V: ...
@@ -606,7 +667,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
                 del self[key]
                 removed += 1
         if not removed:
-            check_no_pairs(listed, self._value_of, self._codec.codec)
+            check_no_pairs(listed, self._value_of, self._codec.encode)
         return removed
 
     @override
@@ -633,7 +694,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             TypeError, ValueError, OverflowError, EncodingError: As for `ReplicatedDict.increment`.
             ReplidictError: The transaction has ended.
         """
-        operation = increment_of(self._reads.encoded(key), by, default, self._state.keyspace.options)
+        full_key = self._keyspace.full_key(key) if self._prefix else key
+        operation = increment_of(self._reads.encoded(full_key), by, default, self._keyspace.options)
         present = self._value_of(key)
         total = added(key, present, by, default, self._codec)
         if ttl is not None:
@@ -641,8 +703,10 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if ttl is not None and present is None:
             self.set(key, total, ttl=ttl)
         else:
-            self._write(key, operation, self._codec.encode(total))
-        return total
+            data, is_typed = self._codec.encode(total, key), self._codec.converter is not None
+            # The state machine can't convert the stored number to a type, so it gets the sum.
+            self._write(full_key, cmd.Rewrite(operation.key, data) if is_typed else operation, data)
+        return total if self._codec.converter is None else self[key]
 
 
 def check_page(prefix: object, after: object, limit: object) -> None:

@@ -94,7 +94,8 @@ space."""
 
 _INSTEAD: Final = (
     "None, bool, int, float, str, bytes, bytearray, tuple, list, dict, set, frozenset, datetime, date, time, "
-    "timedelta, Decimal and UUID; convert it to these, or pass a codec of your own"
+    "timedelta, Decimal and UUID; convert it to these, store it through d.sub(prefix, type=...), or pass a codec of "
+    "your own"
 )
 _INSTEAD_AS_KEY: Final = (
     "None, bool, int, float, str, bytes, tuple, frozenset, datetime, date, time, timedelta, Decimal and UUID; convert "
@@ -214,7 +215,7 @@ def encode_key(key: Any, /) -> bytes:
     try:
         data = encode(key)
     except EncodingError as error:
-        text = str(error).replace(_INSTEAD, _INSTEAD_AS_KEY)
+        text = str(error).replace(_INSTEAD, _INSTEAD_AS_KEY).replace(_WITH_TYPE, "")
         for of_value, of_key in (("this value", "this"), ("this:", "this key:"), ("the part", "this key: the part")):
             text = text.replace(f"keep {of_value}", f"keep {of_key}", 1)
         raise EncodingError(text) from error.__cause__
@@ -423,15 +424,18 @@ _LEAVES: Final[dict[type, tuple[int, Callable[[Any], bytes]]]] = {
 _TOO_DEEP: Final = f"it is nested more than {MAX_DEPTH} containers deep, or contains itself; store it flatter"
 
 
+_WITH_TYPE: Final = ", or store it through d.sub(prefix, type=...)"
+
+
 def _why_not(kind: type) -> str:
     if issubclass(kind, Enum):
-        return f"{_name(kind)} is an Enum; store its `.value`, and make a {_name(kind)} of that after reading it"
+        return f"{_name(kind)} is an Enum; store its `.value`{_WITH_TYPE}"
     for base in (bool, int, float, str, bytes, *_LEAVES, *_CONTAINERS):
         if issubclass(kind, base):
             return (
                 f"{_name(kind)} is a subclass of {_name(base)}, and would come back as another type; "
                 f"convert it to {_name(base)} before storing it and back after reading it"
-            )
+            ) + (_WITH_TYPE if hasattr(kind, "_fields") else "")
     return f"{_name(kind)} is not among the types kept: {_INSTEAD}"
 
 

@@ -193,7 +193,7 @@ def keys_of(keys: Any) -> list[Any]:
     return list(keys)
 
 
-def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], codec: Codec) -> None:
+def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], encode: Callable[[Any], bytes]) -> None:
     """Raise `TypeError` if `delete_many` was given (key, value) pairs from `scan` or `items` instead of keys. `absent`
     lists the keys that it did not find. `stored` returns the encoded value of a key, or None.
 
@@ -203,7 +203,7 @@ def check_no_pairs(absent: list[Any], stored: Callable[[Any], bytes | None], cod
         if type(pair) is not tuple or len(pair) != 2 or (data := stored(pair[0])) is None:
             continue
         try:
-            encoded = codec.encode(pair[1])
+            encoded = encode(pair[1])
         except Exception:  # noqa: BLE001 -- a value that can't be encoded can't be in the dict
             continue
         if without_label(encoded) == without_label(data):

@@ -6,7 +6,7 @@ A *full key* is a key as the state machine stores it, with the prefix. All other
 from __future__ import annotations
 
 import warnings
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any, Self
 
 from replidict.errors import EncodingError, brief
@@ -27,7 +27,9 @@ class Keyspace:
         """The items, by the caller's keys."""
 
     def sub(self, prefix: str) -> Keyspace:
-        """Return the part of this keyspace whose keys begin with `prefix`."""
+        """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
+        if not isinstance(prefix, str) or not prefix:
+            raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
         return Keyspace(self.machine, self.options, self.full_prefix(prefix))
 
     @property
@@ -50,6 +52,13 @@ class Keyspace:
     def full_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterable[tuple[Any, Any]]:
         """Return pairs of keys and values with their full keys."""
         return [(self.full_key(key), value) for key, value in pairs] if self.prefix else pairs
+
+    def own_part(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Return the part of a mapping with full keys that belongs to this keyspace, by the caller's keys."""
+        prefix = self.prefix
+        if not prefix:
+            return items
+        return {key[len(prefix) :]: item for key, item in items.items() if type(key) is str and key.startswith(prefix)}
 
     def encode(self, key: object) -> bytes:
         """Encode a key that is to be stored. Raises `EncodingError` if it can't be a key or is too long."""

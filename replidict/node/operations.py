@@ -103,7 +103,7 @@ def write_if_unchanged(
 
 # -- increments -------------------------------------------------------------------------------------------------------
 #
-# Increments stored numbers. Normally, one command does this. If the program has its own codec, the calling process
+# Increments stored numbers. Normally, one command does this. With a custom codec or `type=`, the calling process
 # computes the sum.
 
 
@@ -144,8 +144,9 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.T
                 checks.append((write.key, None if item is None else item.revision))
                 so_far[where] = None if item is None else item.value
             by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
-            total = added(decode_key(write.key), so_far[where], by, default, values)
-            each = write = cmd.Rewrite(write.key, values.encode(total))
+            key = decode_key(write.key)
+            total = added(key, so_far[where], by, default, values)
+            each = write = cmd.Rewrite(write.key, values.encode(total, key))
         so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
         writes.append(each)
     return cmd.Transact(checks, writes, asked.whole)
@@ -163,8 +164,8 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.T
 # 1. If the entries of `update`, `set_many` or `delete_many` don't fit into one command, several commands are submitted
 #    in order.
 # 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
-#    removed with one command. Any other value (with a custom codec, every value) is first read and decoded, and then
-#    removed if it is unchanged.
+#    removed with one command. Any other value (with a custom codec or `type=`, every value) is first read and decoded,
+#    and then removed if it is unchanged.
 
 
 K = TypeVar("K", bound=Hashable)
@@ -218,13 +219,13 @@ class Operations(Generic[K, V]):
 
     def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
         """Return the write for `set` and `submit`."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(value)
+        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
         put = cmd.Put(encoded, data)
         return Prepared(put if modifiers is PLAIN else modifiers.on(put), len(encoded) + len(data))
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(value)
+        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
         operation = modifiers.on(cmd.Add(encoded, data))
         return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
 
@@ -234,8 +235,8 @@ class Operations(Generic[K, V]):
         """Store a value if the current one equals `expected`. Returns whether it was stored."""
         encoded, old, data = (
             self._keyspace.encode_lookup(key),
-            self._values.encode(expected),
-            self._values.encode(value),
+            self._values.encode(expected, key),
+            self._values.encode(value, key),
         )
         if encoded is None:
             return False
@@ -253,7 +254,7 @@ class Operations(Generic[K, V]):
         return (yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds))[1]
 
     def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
-        """Compare two values with `==`, after the program's codec has decoded them."""
+        """Compare two values with `==`, after this process has decoded them."""
         if present == expected:
             return True
         left, right = (self._values.decode(key, data) for data in (present, expected))
@@ -268,7 +269,7 @@ class Operations(Generic[K, V]):
         self, waiter: Waiter, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float
     ) -> Steps[bool]:
         """Store a value if the current one has this revision. Returns whether it was stored."""
-        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value)
+        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
         revision = number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
         if encoded is None:
             return False
@@ -316,7 +317,7 @@ class Operations(Generic[K, V]):
 
     def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
         """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
-        is_default = self._values.codec.decode is DEFAULT_CODEC.decode
+        is_default = self._values.converter is None and self._values.codec.decode is DEFAULT_CODEC.decode
         return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
 
     def _stored(self, key: Hashable) -> bytes | None:
@@ -354,7 +355,7 @@ class Operations(Generic[K, V]):
 
     def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
-        encoded, data = self._keyspace.encode(key), self._values.encode(default)
+        encoded, data = self._keyspace.encode(key), self._values.encode(default, key)
         fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
         size = len(encoded) + max(len(data), len(self._stored(key) or b""))
         found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
@@ -409,7 +410,7 @@ class Operations(Generic[K, V]):
         )
         removed = sum(len(present) for present in results if isinstance(present, list))
         if not removed:
-            check_no_pairs(keys, self._stored, self._values.codec)
+            check_no_pairs(keys, self._stored, self._values.encode)
         return removed
 
     def _in_turn(
@@ -465,8 +466,10 @@ class Operations(Generic[K, V]):
                 f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
             )
 
+        by_full_keys = self._values.for_view(self._keyspace.whole)
+
         def look() -> tuple[Prepared, int | float | Decimal]:
-            made = with_sums(cmd.Transact([], [operation]), self._node.machine, self._values)
+            made = with_sums(cmd.Transact([], [operation]), self._node.machine, by_full_keys)
             data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
             if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
                 created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)

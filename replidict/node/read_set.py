@@ -17,11 +17,12 @@ class Changed(BaseException):
 
 class ReadSet:
     """The keys that a transaction has read, and whether it depends on the whole dict. All reads see the same state, or
-    raise `Changed`."""
+    raise `Changed`. All keys are full keys."""
 
     def __init__(self, keyspace: Keyspace) -> None:
+        """`keyspace` is that of the whole dict."""
         machine = keyspace.machine
-        self._keyspace, self._whole, self._machine = keyspace, machine, keyspace.map
+        self._keyspace, self._machine = keyspace, machine
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
@@ -31,8 +32,7 @@ class ReadSet:
         self._readable = machine.readable
         self.whole = False
         """Whether the transaction depends on the whole dict."""
-        self.copy: Mapping[Hashable, Item] | None = None
-        """The copy of the dict that all further reads use, or None if they read the dict itself."""
+        self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
 
     @property
     def has_read(self) -> bool:
@@ -41,8 +41,8 @@ class ReadSet:
 
     @property
     def keys(self) -> Iterable[Hashable]:
-        """The keys that were read individually. The keys of a sub-dict include its prefix."""
-        return map(self._keyspace.full_key, self._seen)
+        """The keys that were read individually."""
+        return self._seen.keys()
 
     @property
     def checks(self) -> list[tuple[bytes, int | None]]:
@@ -53,13 +53,13 @@ class ReadSet:
     def stale(self) -> bool:
         """Whether others have changed anything that the transaction has read, as far as this copy knows."""
         if self.changed is None:
-            self.changed = within_a_step(self._whole, self._compare)[1]
+            self.changed = within_a_step(self._machine, self._compare)[1]
         return self.changed is not None
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item of a key, or None."""
-        if self.copy is not None:
-            return self.copy.get(key)
+        if self._copies and (copy := self.copy_with(key if isinstance(key, str) else "")) is not None:
+            return copy.get(key)
         machine = self._machine
         if type(key) is str:
             item = machine.find(key)
@@ -84,22 +84,24 @@ class ReadSet:
         """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
         return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
 
-    def everything(self) -> Mapping[Hashable, Item]:
-        """Return a copy of the dict. All later reads use the same copy."""
-        if self.copy is None:
-            if self._keyspace.prefix:
-                self.copy = in_insertion_order(self.page("", None, None))
-            else:
-                self.copy = self._read(self._whole.copy)
-                self.whole = True
-        return self.copy
+    def copy_with(self, prefix: str) -> Mapping[Hashable, Item] | None:
+        """Return a copy that `everything` has made and that has all keys with this prefix, or None."""
+        for under, copy in self._copies.items():
+            if prefix.startswith(under):
+                return copy
+        return None
+
+    def everything(self, prefix: str) -> Mapping[Hashable, Item]:
+        """Return a copy of the dict, or of a part that has all keys with this prefix. Later reads use the same copy."""
+        copy = self.copy_with(prefix)
+        if copy is None:
+            copy = in_insertion_order(self.page(prefix, None, None)) if prefix else self._read(self._machine.copy)
+            self._copies[prefix], self.whole = copy, True
+        return copy
 
     def count(self, present: Mapping[Hashable, bool]) -> int:
         """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
         whether the key now exists."""
-        if self._keyspace.prefix:
-            copy = self.everything()
-            return len(copy) + sum(there - (key in copy) for key, there in present.items())
         machine = self._machine
         count = self._read(
             lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
@@ -111,7 +113,7 @@ class ReadSet:
         """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
-        same = revision == self.revision and self._whole.readable is self._readable
+        same = revision == self.revision and self._machine.readable is self._readable
         if not same and (self._seen or self.whole):
             self.changed = self._compare() or []
             raise Changed
@@ -122,7 +124,7 @@ class ReadSet:
         """Call `read`, and return its result. Raises `Changed` if anything that the transaction read earlier has
         changed since then."""
         settled, (readable, found, changed) = within_a_step(
-            self._whole, lambda: (self._whole.readable, read(), self._compare())
+            self._machine, lambda: (self._machine.readable, read(), self._compare())
         )
         if changed is not None:
             self.changed = changed
@@ -133,12 +135,12 @@ class ReadSet:
     def _compare(self) -> list[Hashable] | None:
         """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
         has changed."""
-        whole = self._whole
-        if whole.revision == whole.settled == self.revision and whole.readable is self._readable:
+        machine = self._machine
+        if machine.revision == machine.settled == self.revision and machine.readable is self._readable:
             return None
         keys = []
         for key, seen in self._seen.items():
-            present = self._machine.find(key)
+            present = machine.find(key)
             if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
-                keys.append(self._keyspace.full_key(key))
+                keys.append(key)
         return keys if keys or self.whole else None
