@@ -20,10 +20,10 @@ from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import encode
 from replidict.security import Security, is_loopback, is_same, split_address
 from replidict.storage import schema
-from replidict.storage.directory import InitialState
+from replidict.storage.directory import RESERVE, InitialState, private, spare_reserve, sync
 from replidict.threads import CallInThread, clock
 from replidict.transport.framing import WireError, frame
-from replidict.transport.handshake import OPENED, NodeIdentity, SessionState, WireSession
+from replidict.transport.handshake import CREDENTIALS, OPENED, NodeIdentity, SessionState, WireSession
 from replidict.transport.sockets import Target, connected, look_up, numeric, reason
 from replidict.version import THIS
 
@@ -51,7 +51,6 @@ Result = TypeVar("Result")
 _KINDS: dict[str, type[Exception]] = {"ValueError": ValueError} | {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
 }
-_CREDENTIALS = ("secret", "mode", "certificate", "name", "tls")
 
 
 class UnreachableError(ReplidictError):
@@ -123,7 +122,7 @@ class Client:
                     self._flush(deadline)
             except WireError as error:
                 text = f"{self.address} refuses it: {error.text}" if error.by_peer else f"{self.address}: {error.text}"
-                raise (SecurityError if error.code in _CREDENTIALS else ReplidictError)(text) from error
+                raise (SecurityError if error.code in CREDENTIALS else ReplidictError)(text) from error
             except OSError as error:
                 late = isinstance(error, TimeoutError)
                 why = f"nothing heard within {self.timeout:g} s" if late else reason(error)
@@ -157,6 +156,16 @@ class Client:
                 yield reply
         except GeneratorExit:
             self.close()
+
+    def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
+        """Receive a backup into a new file, and sync it. `show` is called with the progress, from 0 to 1."""
+        with open(file, "xb", opener=private) as opened:
+            for piece in self.stream(msg.BackupRequest, msg.PieceAnswer):
+                # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
+                spare_reserve(file.parent, piece.total_bytes - opened.tell() + RESERVE)
+                opened.write(piece.data)
+                show(opened.tell() / piece.total_bytes)
+        sync(file)
 
     @property
     def lost(self) -> bool:

@@ -130,7 +130,7 @@ class Security:
     secret: bytes = field(default=b"", repr=False)
     tls: TLS | None = None
     host: str = ""
-    """The host of the node's address."""
+    """The host of the node's address. Empty for a connected process, whose certificate may be for any name."""
     server: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     certificate_ends: float | None = field(default=None, init=False)
@@ -150,7 +150,7 @@ class Security:
         if self.tls is not None:
             versions = _versions(self.tls)  # do this first: the files may be replaced while they are being read
             server, client = _context(self.tls, True), _context(self.tls, False)
-            if self.server is not None:  # only on reload, when there is a previous certificate to fall back on
+            if self.server is not None and self.host:  # only on reload, when there is a certificate to fall back on
                 _check_as_peer(self.tls, self.host, server, client)
             self.certificate_ends = _end_of_certificate(self.tls.cert)
             self.server, self.client, self._read = server, client, versions

@@ -99,10 +99,11 @@ class Status:
     all such members, and a follower counts only the leader. If no majority agrees on a digest, all members keep
     running."""
 
-    sharing: Literal["host", "attached"] | None = None
+    sharing: Literal["host", "attached", "connected"] | None = None
     """None if the node is not shared. Otherwise `"host"` in one of the processes that share it, and `"attached"` in the
     others. With `share=True`, none of these processes runs the node itself, but one of them still reports `"host"`, so
-    that it can take on tasks that must run only once per machine."""
+    that it can take on tasks that must run only once per machine. In a dict from `ReplicatedDict.connect`, it is
+    `"connected"`, and `address`, `role` and `is_leader` describe the node that the dict currently uses."""
 
     attached: tuple[int, ...] = ()
     """The ids of the other processes that are attached to this node."""

@@ -13,11 +13,20 @@ from pathlib import Path
 from types import CoroutineType, GeneratorType
 from typing import Any
 
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError, SecurityError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
 from replidict.options import NO_NETWORK, Options
-from replidict.security import TLS, Security, Strings, checked_address, is_same, security_for
+from replidict.security import (
+    TLS,
+    Security,
+    Strings,
+    checked_address,
+    is_loopback,
+    is_same,
+    security_for,
+    split_address,
+)
 
 # -- argument checks --------------------------------------------------------------------------------------------------
 #
@@ -51,12 +60,43 @@ def listening_at(listen: str | None, address: str | None) -> str | None:
     return checked_address(listen, "listen", to_listen=True)
 
 
+def _check_insecure(insecure: object) -> None:
+    if isinstance(insecure, str):  # the str "false", perhaps from a settings file, would count as True
+        raise ValueError(f"insecure={brief(insecure)}: must be True or False")
+
+
+def addresses_of(addresses: str | Strings) -> list[str]:
+    """Check the first argument of `connect`, and return the addresses in normalized form."""
+    if isinstance(addresses, str):
+        listed = [each.strip() for each in addresses.split(",") if each.strip()]
+    else:
+        listed = list(addresses) if isinstance(addresses, Iterable) else []
+    if not listed:
+        raise ValueError(f"addresses={brief(addresses)}: must name at least one member, as 'host:port'")
+    return list(dict.fromkeys(checked_address(each, "addresses") for each in listed))
+
+
+def credentials_of(addresses: list[str], tls: TLS | None, secret: str | bytes | None, insecure: bool) -> Security:
+    """Return the security settings of a process that connects to these addresses."""
+    _check_insecure(insecure)
+    if secret is not None:
+        return security_for(addresses[0], tls, secret, insecure)
+    if tls is not None:
+        return Security("tls", tls=tls)
+    exposed = [each for each in addresses if not is_loopback(split_address(each)[0])]
+    if exposed and not insecure:
+        raise SecurityError(
+            f"{exposed[0]} is not a loopback address: give the cluster's secret= or tls=, or insecure=True if its "
+            "nodes have that"
+        )
+    return Security("plain", loopback_only=not insecure)
+
+
 def network_of(
     address: str | None, listen: str | None, tls: TLS | None, secret: str | bytes | None, insecure: bool
 ) -> Security | None:
     """Return the security settings of a node's network, or None for a node without an address."""
-    if isinstance(insecure, str):  # the str "false", perhaps from a settings file, would count as True
-        raise ValueError(f"insecure={brief(insecure)}: must be True or False")
+    _check_insecure(insecure)
     if address is not None:
         return security_for(address, tls, secret, insecure, listen=listen)
     if tls is not None or secret is not None:

@@ -111,19 +111,22 @@ class FeatureLevel:
 
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level. Thread-safe."""
+        return (
+            f"this write needs feature level {needed}, and the cluster has level {self.current}, because "
+            f"{self.obstacle(needed)}. It is not applied and never will be. The level rises by itself once every "
+            "member knows the higher one"
+        )
+
+    def obstacle(self, needed: int) -> str:
+        """Return why the cluster has not reached this level, and what to do about it. Thread-safe."""
         old = self._older_than(needed)
         absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
         if old:
             who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
-            what = f"{who}: upgrade replidict there"
-        elif absent:
-            what = f"{', '.join(absent)} can't be reached, so its release is unknown: start it, or remove it"
-        else:
-            what = "its leader has not raised it yet: try again"
-        return (
-            f"this write needs feature level {needed}, and the cluster has level {self.current}, because {what}. It is "
-            "not applied and never will be. The level rises by itself once every member knows the higher one"
-        )
+            return f"{who}: upgrade replidict there"
+        if absent:
+            return f"{', '.join(absent)} can't be reached, so its release is unknown: start it, or remove it"
+        return "its leader has not raised it yet: try again"
 
     def _older_than(self, needed: int) -> list[Peer]:
         peers = sorted(self._engine.peers.values(), key=lambda peer: peer.address)

@@ -82,8 +82,8 @@ class RaftNode(LocalNode, EngineListener):
         directory, bytes_per_second = arguments["snapshot_directory"], options.scrub_bytes_per_second
         self.scrubber = Scrubber(store, machine, directory, bytes_per_second, self.engine.clock)
         self.shrinker = Shrinker(store, self.engine.clock)
-        self.after_step: Callable[[], None] | None = None
-        """Called at the end of each step, to send applied entries to attached processes."""
+        self.after_step: tuple[Callable[[], None], ...] = ()
+        """Called at the end of each step, to send applied entries to attached and connected processes."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
@@ -245,8 +245,8 @@ class RaftNode(LocalNode, EngineListener):
                 history.wake()
         finally:
             self.step_end.end()
-        if self.after_step is not None:
-            self.after_step()
+        for feed in self.after_step:
+            feed()
         if self.store.table.due:
             self.store.update_table()
         if is_full:
@@ -289,8 +289,8 @@ class RaftNode(LocalNode, EngineListener):
         engine.needs_full_step = engine.needs_replication = False
         self._timers_due = engine.clock() + LONGEST_PAUSE
         self._answer_calls()
-        if self.after_step is not None:
-            self.after_step()
+        for feed in self.after_step:
+            feed()
 
     @override
     def has_new_calls(self) -> bool:

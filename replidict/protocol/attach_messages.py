@@ -1,12 +1,16 @@
-"""The messages between an attached process and its host, the process that runs the node.
+"""The messages between a process that keeps a copy of the dict and its host, the process that runs the node.
+
+An *attached* process is on the same machine as the host. A *connected* process reaches it over the network.
 
 Rules:
 
-1. Both sides run as the same user and trust each other. Even so, each side closes the connection if it receives an
-   invalid message.
+1. Both sides run as the same user, or have authenticated, and trust each other. Even so, each side closes the
+   connection if it receives an invalid message.
 2. The two processes may run different releases. They check compatibility by exchanging `Attach` and its answer,
    `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may only be
    added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is increased.
+3. A connected process exchanges `Connect` and `Connected` instead, to which the same applies. It has decoders of its
+   own, and none of its messages can carry the node's secret or settings, or make the node write a file.
 """
 
 from __future__ import annotations
@@ -156,6 +160,28 @@ class OfferCodec(_AttachMessage, frozen=True, tag=10):
     then on, the node process sends `Convert`, and the program answers `Converted`."""
 
 
+class Connect(_AttachMessage, frozen=True, tag=11):
+    """The first message of a connected process. Answer: `Connected` and `Pong`, or `AttachRefused`."""
+
+    version: int
+    release: str
+    identity: str
+    """The identity of the cluster, or an empty str if this is the process's first connection."""
+    applied: int
+    """The index of the last log entry whose effects the process may have seen."""
+    has_copy: bool
+    """Whether the process has the state at `applied`. If not, it needs the whole state, at that index or later."""
+    sent: float
+    """As in `Ping`."""
+
+
+class Ping(_AttachMessage, frozen=True, tag=12):
+    """Asks the node for the time, and shows that a connected process is alive. Answer: `Pong`."""
+
+    sent: float
+    """When this message was sent, on the process's own clock."""
+
+
 class Convert(_AttachMessage, frozen=True):
     """A request to convert a value from the program's codec to the built-in one or, with `to_stored`, the reverse."""
 
@@ -174,6 +200,7 @@ class Converted(_AttachMessage, frozen=True):
 
 Request = ChangeMembers | GetMembers | MakeBackup
 FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec
+FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report
 
 
 class Attached(_AttachMessage, frozen=True, tag=1):
@@ -273,11 +300,34 @@ class Logged(_AttachMessage, frozen=True, tag=8):
     text: str
 
 
-FromHost = Attached | AttachRefused | StateHeader | Rows | Entries | NodeStatus | Reply | Logged
+class Connected(_AttachMessage, frozen=True, tag=9):
+    """Confirms that the process is connected. `address` is the node's."""
+
+    identity: str
+    address: str
+
+
+class Pong(_AttachMessage, frozen=True, tag=10):
+    """The answer to `Ping`. The node made it after the time `echo` on the process's clock."""
+
+    echo: float
+    clock: int
+    """The cluster's time in milliseconds."""
+    index: int
+    age: float
+    """A copy that has applied the log up to `index` includes every write that was acknowledged at least this many
+    seconds before the node made this message."""
+
+
+ToCopy = AttachRefused | StateHeader | Rows | Entries | NodeStatus | Reply
+ToConnected = ToCopy | Connected | Pong
+FromHost = ToCopy | Attached | Logged
 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_attached = msgspec.msgpack.Decoder(FromAttached).decode
 decode_from_host = msgspec.msgpack.Decoder(FromHost).decode
+decode_from_connected = msgspec.msgpack.Decoder(FromConnected).decode
+decode_to_connected = msgspec.msgpack.Decoder(ToConnected).decode
 decode_convert = msgspec.msgpack.Decoder(Convert).decode
 decode_converted = msgspec.msgpack.Decoder(Converted).decode
 decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode

@@ -34,6 +34,7 @@ from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcess
+from replidict.server.connected_processes import ConnectedProcesses
 from replidict.server.join_check import JoinCheck
 from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
@@ -221,9 +222,10 @@ class OpenNode:
             self.futures = Futures(self.node, f"{OWN_THREADS}futures")
             self._request_handler: RequestHandler | None = None
             self._attached: AttachedProcesses | None = None
+            self._connected = ConnectedProcesses(self.node, self.cluster)
             transport = self.node.engine.transport
             if isinstance(transport, TcpTransport):
-                clients = transport.clients
+                clients, transport.on_process = transport.clients, self._connected.add
                 self._request_handler = RequestHandler(
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
@@ -387,7 +389,14 @@ class OpenNode:
                 return
         # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
         self._automatic.join(self._stuck_after)
-        for part in (*self._helpers, self._watching, self.futures, self._request_handler, self._attached):
+        for part in (
+            *self._helpers,
+            self._watching,
+            self.futures,
+            self._request_handler,
+            self._attached,
+            self._connected,
+        ):
             if part is not None and part is not self._automatic:
                 part.join()
         self._log_writer.finish()
@@ -439,6 +448,7 @@ class OpenNode:
         self.node.fail_calls(error)
         if self._attached is not None:
             self._attached.close(error)
+        self._connected.close(error)
         for helper in self._helpers:
             helper.stop()
         if self._request_handler is not None:
@@ -513,8 +523,8 @@ def locked(path: str | os.PathLike[str]) -> Directory:
     return Directory(path)
 
 
-def warn_unclosed(path: Path) -> None:
-    """Warn that a dict was not closed."""
+def warn_unclosed(path: Path | str) -> None:
+    """Warn that a dict was not closed. `path` is its directory, or the addresses that it is connected to."""
     text = f"a ReplicatedDict in {str(path)!r} was not closed: use `with`, or call close()"
     warnings.warn(text, ResourceWarning, stacklevel=3)
 

@@ -2,158 +2,44 @@
 
 from __future__ import annotations
 
-import atexit
 import errno
 import os
 import socket
 import sys
 import time
-import weakref
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from typing_extensions import override
+
 from replidict.errors import (
-    ClosedError,
-    NotCommitted,
-    OutcomeUnknown,
     RemovedError,
     ReplidictError,
     StorageError,
-    raise_copy,
-    waits_for_itself,
 )
-from replidict.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
-from replidict.logging_thread import LogThrottle, LogWriter
+from replidict.fork_hooks import workers_will_be_forked
+from replidict.logging_thread import LogThrottle
 from replidict.machine.codec import Codec, FaithfulCodec
-from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup
-from replidict.node.calls import rounded
-from replidict.node.futures import Futures
-from replidict.node.local_node import Ticker, Waker
+from replidict.node.host_connection import LocalLink
 from replidict.operating_system import user_id
 from replidict.options import NO_NETWORK, Options
 from replidict.paths import expand_home
 from replidict.protocol import attach_messages as msg
-from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.security import named_among
 from replidict.server.codec_relay import CodecOffer
+from replidict.server.copy_host import AttachedAdmin, CopyHost
 from replidict.server.node_process import PAUSE, NodeInProgram, NodeStart, joining, node_command, reap
 from replidict.server.open_node import (
-    REVOKE_TIMEOUT,
-    StopCallbacks,
     another_address,
-    close_all,
     founded_alone,
-    warn_unclosed,
 )
-from replidict.status import Member, Status
 from replidict.storage.directory import Directory, InUseError, absolute
-from replidict.threads import OWN_THREADS, Latch, clock, in_node_thread, in_own_thread
+from replidict.threads import clock
 from replidict.transport import unix
 from replidict.transport.sockets import OUT_OF_DESCRIPTORS
 from replidict.version import THIS
-
-# -- attached admin ---------------------------------------------------------------------------------------------------
-#
-# Lets an attached process change the members and make backups, by sending requests to the process that runs the node
-# (the host).
-#
-# Rules:
-#
-# 1. If there is no host, a request waits for one until its timeout expires. If the connection is lost, only `members`
-#    retries its request.
-# 2. If the connection is lost before a membership change is answered, `OutcomeUnknown` is raised.
-# 3. No call blocks forever on a host that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
-#    provided that the host keeps sending its status. A healthy host sends it once a second.
-
-
-GRACE = 2.0
-"""Extra time to wait for an answer after the request's timeout has expired, in seconds."""
-
-
-class AttachedAdmin:
-    """Changes members and makes backups for one attached process. Must not be called from a node's thread."""
-
-    def __init__(self, node: AttachedCopy, timeout: float) -> None:
-        """`timeout` is the timeout for requests that have none of their own, in seconds."""
-        self.node, self._timeout = node, timeout
-
-    def hand_over(self, to: str | None, seconds: float) -> None:
-        """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the host
-        doesn't answer."""
-        self.change(TransferTo(to), seconds)
-
-    def change(self, change: Change, seconds: float) -> None:
-        """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the host doesn't
-        answer."""
-        if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
-            raise OutcomeUnknown(
-                "the process that runs the node has ended, or does not answer, so this change of the members may or "
-                "may not be made: see members()"
-            )
-
-    def members(self) -> tuple[Member, ...]:
-        """Return all members of the cluster."""
-        deadline = clock() + self._timeout
-        while (reply := self._ask(msg.GetMembers, max(deadline - clock(), 0.0))) is None:
-            if clock() >= deadline:
-                raise ReplidictError(f"the process that runs the node has not answered within {self._timeout:g} s")
-        return tuple(reply.members)
-
-    def make(self, path: str | os.PathLike[str]) -> Backup:
-        """Have the host write a backup to this path."""
-        target = os.fspath(expand_home(path).absolute())
-        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
-        if reply is None or reply.backup is None:
-            raise ReplidictError(
-                f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
-                "Try again"
-            )
-        made = Backup(Path(reply.backup[0]), *reply.backup[1:])
-        if not made.path.is_file() or made.path.stat().st_size != made.size:
-            raise ReplidictError(
-                f"{target}: the process that runs the node has written the backup, but this program does not find it "
-                "there. The two see different file systems, as in containers, or with PrivateTmp= of systemd. Give a "
-                "path that is the same file for both"
-            )
-        return made
-
-    def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
-        """Send the host a request, and return its answer. Returns None if the host has exited or does not answer in
-        time.
-
-        If `lasting` is set, wait as long as the host keeps sending its status (rule 3).
-        """
-        node, deadline = self.node, clock() + seconds
-        if node.failure is not None:
-            raise_copy(node.failure)
-        if in_node_thread():
-            raise waits_for_itself(NotCommitted, "nothing was asked and nothing is changed")
-        answers: list[msg.Reply | None] = []
-        answered = Latch()
-
-        def on_reply(answer: msg.Reply | None) -> None:
-            answers.append(answer)
-            answered.set()
-
-        while not node.call_and_wait(lambda: node.engine.request(make, on_reply)):
-            if clock() >= deadline:
-                raise NotCommitted(
-                    f"no process on this machine runs the node, and none began to within {rounded(seconds)} s: nothing "
-                    "was asked and nothing is changed"
-                )
-            time.sleep(PAUSE)
-        while not answered.wait(max(deadline - clock(), 0.0) + GRACE):
-            last_status = node.engine.last_status
-            if not lasting or last_status is None or clock() > last_status.at + GRACE + self._timeout:
-                return None
-        reply = answers[0]
-        if reply is not None:
-            msg.raise_error(reply)
-        return reply
-
 
 # -- shared node ------------------------------------------------------------------------------------------------------
 #
@@ -186,8 +72,32 @@ EXHAUSTED = {*OUT_OF_DESCRIPTORS, errno.EAGAIN}
 """The `errno` values for resource exhaustion, which may be temporary."""
 
 
-class SharedNode:
+class SharedAdmin(AttachedAdmin):
+    """Also makes backups, which the node writes to the disk that it shares with this process."""
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Have the host write a backup to this path."""
+        target = os.fspath(expand_home(path).absolute())
+        reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
+        if reply is None or reply.backup is None:
+            raise ReplidictError(
+                f"{target}: no backup was made, because the process that runs the node has ended, or does not answer. "
+                "Try again"
+            )
+        made = Backup(Path(reply.backup[0]), *reply.backup[1:])
+        if not made.path.is_file() or made.path.stat().st_size != made.size:
+            raise ReplidictError(
+                f"{target}: the process that runs the node has written the backup, but this program does not find it "
+                "there. The two see different file systems, as in containers, or with PrivateTmp= of systemd. Give a "
+                "path that is the same file for both"
+            )
+        return made
+
+
+class SharedNode(CopyHost):
     """One program's connection to a shared dict, and its copy of the dict."""
+
+    path: Path
 
     def __init__(
         self,
@@ -204,22 +114,20 @@ class SharedNode:
         within `timeout` seconds. If the node process can't open the node, raises the error that it reports.
         """
         self.path = absolute(path)
-        self.stop_callbacks = StopCallbacks()
-        self._settings, self._attach_only, self._timeout = settings, settings is None, timeout
+        self._settings, self._attach_only = settings, settings is None
         self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
         self._log_throttle = LogThrottle(str(self.path))
-        self._closing = False
-        self.node = AttachedCopy(codec, options, self._wake, self._seek, self._learn)
-        """The copy of the dict, which is loaded when it is first used."""
-        self._begin()
+        link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
+        super().__init__(str(self.path), codec, options, timeout, link)
         try:
             self._connect()
         except BaseException:
             self.close()
             raise
-        _open_nodes.add(self)
 
+    @override
     def _begin(self) -> None:
+        super()._begin()
         self._unused: socket.socket | None = None
         """The connection that `_connect` opened. When the copy is first used, it takes over the connection, and this
         attribute becomes None."""
@@ -228,12 +136,7 @@ class SharedNode:
         self._codec_offer: CodecOffer | None = None
         self._start_at = float("-inf")
         self._node_pid: int | None = None
-        self._waker: Waker | None = None
-        self._ticker: Ticker | None = None
-        self._log_writer = LogWriter()
-        self._to_start = {"thread": True}  # popped once: by `_start` to start the thread, or by `close` to prevent that
-        self.futures = Futures(self.node, f"{OWN_THREADS}futures")
-        self.cluster = self.backups = AttachedAdmin(self.node, self._timeout)
+        self.cluster = self.backups = SharedAdmin(self.node, self._timeout)
 
     # -- the connection -----------------------------------------------------------------------------------------------
 
@@ -435,72 +338,11 @@ class SharedNode:
             _, self._node_pid = unix.peer_of(sock)
         return sock
 
-    # -- for `ReplicatedDict` -----------------------------------------------------------------------------------------
-
-    @property
-    def address(self) -> str:
-        """The last known address of the node."""
-        return self.node.engine.address
-
-    def status(self) -> Status:
-        """Return the last status that the node reported. Waits for the first report if there is none yet."""
-        if self.node.engine.last_status is None:
-            self.node.await_report()
-        return self.node.status()
-
-    # -- the copy's thread --------------------------------------------------------------------------------------------
-
-    def _wake(self) -> None:
-        if self._to_start:
-            self._start()
-        if self._waker is not None:
-            self._waker.wake()
-
-    def _start(self) -> None:
-        before_threads(self.path)
-        if not self._to_start.pop("thread", False):
-            return
-        at_end_of_child(_close_open_nodes)
-        self._waker = waker = Waker()
-        self._ticker = Ticker(self.node, waker, lambda error: None, self._release_resources, lambda: None)
-        try:
-            self._log_writer.start()
-            self._ticker.start()
-        except RuntimeError as error:
-            self.close()
-            raise ReplidictError(f"{self.path}: no thread can be started: {error}") from error
-
-    def _release_resources(self) -> None:
-        """Release what the thread used. Called when the thread exits."""
-        self.futures.finish()
-        if self._waker is not None:
-            self._waker.close()
-        if self.node.failure is not None:
-            self.stop_callbacks.tell(self.node.failure)
-
     # -- closing ------------------------------------------------------------------------------------------------------
 
-    def close(self) -> None:
-        """Disconnect and release everything. Idempotent. Any thread or signal handler may call this.
-
-        If no other process uses the dict, the directory is no longer locked when this returns.
-        """
-        self._closing = True
-        can_wait = not in_own_thread()
-        if self._to_start.pop("thread", False):
-            self.node.stop(ClosedError("this ReplicatedDict is closed: open another one on the same directory"))
-            self.futures.finish()
-        ticker = self._ticker
-        if ticker is not None:
-            if can_wait:
-                self.futures.await_answers()
-                self.node.leases.end_all(REVOKE_TIMEOUT if self.node.engine.accepted else 0.0)
-            ticker.stop()
-        if can_wait:
-            if ticker is not None:
-                ticker.join()
-            self.futures.join()
-        self._log_writer.finish()
+    @override
+    def _disconnect(self, can_wait: bool) -> None:
+        """If no other process uses the dict, the directory is no longer locked when this returns."""
         starting, self._starting = self._starting, None
         if starting is not None:
             starting.close()
@@ -511,14 +353,14 @@ class SharedNode:
             if can_wait:
                 self._codec_offer.thread.join(LEAVE_WITHIN)
         if can_wait:
-            self._log_writer.join()
             self._await_end()
-            _open_nodes.discard(self)
 
     def _await_end(self) -> None:
         """If no other program is attached to the node process, wait until that process has released the directory."""
         unused, self._unused = self._unused, None
-        left, self.node.engine.left = self.node.engine.left, None
+        link = self.node.engine
+        assert isinstance(link, LocalLink)
+        left, link.left = link.left, None
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):
@@ -527,39 +369,3 @@ class SharedNode:
                 # A uWSGI worker must not wait here: it might get a second signal, and hang.
                 unix.await_end(sock, 0.0 if "uwsgi" in sys.modules else LEAVE_WITHIN)
                 reap(node)
-
-    def close_unreferenced(self) -> None:
-        """Close the dict if the program has not done so. Called when the dict is no longer referenced, or when the
-        interpreter exits."""
-        if self._closing:
-            return
-        try:
-            if self._ticker is not None:
-                warn_unclosed(self.path)
-        finally:
-            self.close()
-
-    def restart_after_fork(self) -> None:
-        """Drop the parent's connection and copy in a forked child, and prepare new ones (rule 3)."""
-        if self._ticker is not None:
-            self._ticker.abandon()
-        if self._waker is not None:
-            self._waker.abandon()
-        self.node.restart_after_fork(self._wake)
-        if not self._closing:
-            self._begin()
-
-
-_open_nodes: weakref.WeakSet[SharedNode] = weakref.WeakSet()
-
-
-def _after_fork_in_child() -> None:
-    for node in list(_open_nodes):
-        node.restart_after_fork()
-
-
-in_forked_child(_after_fork_in_child)
-
-
-_close_open_nodes = partial(close_all, _open_nodes)
-atexit.register(_close_open_nodes)  # this runs before `open_node` closes its nodes, because it is registered later

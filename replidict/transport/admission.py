@@ -222,11 +222,11 @@ UNAUTHENTICATED_MAX = 128
 
 
 def unauthenticated(connections: Iterable[SocketConnection]) -> list[SocketConnection]:
-    """Return the incoming connections that don't currently belong to a peer or client."""
+    """Return the incoming connections that don't currently belong to a peer, a client or a connected process."""
     return [
         each
         for each in connections
-        if each.called is None and each.node is None and each.client is None and not each.dead
+        if each.called is None and each.on_message is None and each.client is None and not each.dead
     ]
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from replidict.security import certificate_is_for
 
@@ -32,6 +32,28 @@ class WireError(Exception):
     def __init__(self, code: str, text: str, by_peer: bool = False) -> None:
         super().__init__(text)
         self.code, self.text, self.by_peer = code, text, by_peer
+
+
+class FrameConnection(Protocol):
+    """One end of the connection between a node and a process that keeps a copy of the dict. Nothing here blocks."""
+
+    @property
+    def dead(self) -> bool:
+        """Whether the connection has failed. Its owner must then close it."""
+
+    @property
+    def why(self) -> str:
+        """Why the connection has failed."""
+
+    @property
+    def full(self) -> bool:
+        """Whether so much is waiting to be sent that the owner should stop adding to it."""
+
+    def send(self, body: bytes) -> None:
+        """Send a frame now, or queue it."""
+
+    def close(self) -> None:
+        """Close the connection."""
 
 
 class FrameReader:

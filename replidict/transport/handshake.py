@@ -45,7 +45,7 @@ class Preamble(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 class Hello(Preamble, frozen=True, tag=1):
     """The first frame that each side sends, with its identity and a nonce. Release 0.1.0 does not send the fields after
-    `nonce`, and releases before 0.4.0 send no `process_id`."""
+    `nonce`, and releases before 0.4.0 send neither `process_id` nor `keeps_copy`."""
 
     mode: Literal["plain", "secret", "tls"]
     cluster_id: _Text
@@ -56,6 +56,7 @@ class Hello(Preamble, frozen=True, tag=1):
     version_name: Annotated[str, msgspec.Meta(max_length=40)] = "0.1.0"
     may_hold_lease: bool = True
     process_id: _Text = ""
+    keeps_copy: bool = False
 
     @property
     def process(self) -> Process:
@@ -116,6 +117,8 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # 7. If an authenticated node connects but is not a current member, this side sends it the list of members (`farewell`).
 #    This side then reads one message from that node, which may show that this side's own list of members is outdated.
 #    Any further messages are ignored.
+# 8. A client that keeps a copy of the dict is a *connected process*. It exchanges `attach_messages` instead of requests
+#    and answers. The session yields them undecoded, and they may be as large as those between nodes.
 #
 # This is the handshake. It is the same in all modes, except that the proofs are empty in plain mode and TLS mode:
 #
@@ -148,6 +151,9 @@ _REFUSALS = frozenset(
 )
 """The error codes that a session accepts in `Refused`."""
 
+CREDENTIALS = frozenset({"secret", "mode", "certificate", "name", "tls"})
+"""The error codes that mean that a secret or certificate is missing or wrong."""
+
 # What msgspec raises for invalid messages. `ValueError` covers msgspec's own errors and invalid UTF-8.
 _UNDECODABLE = (ValueError, RecursionError, OverflowError)
 
@@ -166,6 +172,8 @@ class NodeIdentity:
     """Whether the node may serve reads under a lease while it is the leader (thesis 6.4.1)."""
     process_id: str = ""
     """The result of `new_process_id`. Empty for a client."""
+    keeps_copy: bool = False
+    """Whether this client is a connected process."""
 
 
 def new_process_id() -> str:
@@ -194,6 +202,12 @@ class Opened(Enum):
 
 
 OPENED = Opened.OPENED
+
+Received = Message | Request | Answer | bytearray
+
+
+def _undecoded(body: bytearray) -> bytearray:
+    return body
 
 
 class WireSession:
@@ -228,6 +242,8 @@ class WireSession:
         self.peer: Hello | None = None
         self.is_client = not me.address
         """Whether one of the two sides is a client."""
+        self.keeps_copy = False
+        """Whether that client is a connected process (rule 8)."""
         self.proven = False
         """Whether the peer has authenticated as a node of this cluster."""
         self.unwelcome: str | None = None
@@ -237,11 +253,11 @@ class WireSession:
         self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._me, self._security, self._key, self._called = me, security, key, called
         self._admit, self._bid_farewell = admit, farewell
-        self._decode: Callable[[bytearray], Message | Request | Answer] = decode
+        self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
         who = me.cluster_id, me.node_id, me.address, secrets.token_bytes(NONCE_BYTES)
-        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id)
+        hello = Hello(MAGIC, VERSION, security.mode, *who, *THIS, me.may_hold_lease, me.process_id, me.keeps_copy)
         self._hello: bytes = encode(hello)
         self._proofs = [b"", b""]  # this side's, and the one expected from the peer
         self._refusal_macs = [b"", b""]  # likewise
@@ -263,7 +279,7 @@ class WireSession:
         elif self._called is not None:
             self._send_hello()
 
-    def receive(self, data: bytes | memoryview) -> Iterable[Message | Request | Answer | Opened]:
+    def receive(self, data: bytes | memoryview) -> Iterable[Received | Opened]:
         """Process received bytes. Yields `OPENED` once, and then messages. If one side is a client, the messages are
         requests or answers.
 
@@ -278,7 +294,7 @@ class WireSession:
             return () if message is None else (message,)
         return self._receive_all(data)
 
-    def _receive_all(self, data: bytes | memoryview) -> Iterator[Message | Request | Answer | Opened]:
+    def _receive_all(self, data: bytes | memoryview) -> Iterator[Received | Opened]:
         if self.state is SessionState.FAILED or not data:
             return
         try:
@@ -373,7 +389,7 @@ class WireSession:
         if self.farewell is not None:
             self._reader.max_bytes = FIRST_INPUT_MAX_BYTES
         else:
-            self._reader.max_bytes = self._max_frame_bytes if self.is_client else FRAME_MAX
+            self._reader.max_bytes = self._max_frame_bytes if self.is_client and not self.keeps_copy else FRAME_MAX
         self.state = SessionState.OPEN
         return True
 
@@ -438,7 +454,8 @@ class WireSession:
         if self.is_client:
             if not calling and hello.node_id:
                 self._refuse("address", "a node needs an address, and a client has no node id")
-            self._decode = decode_answer if calling else decode_request
+            self.keeps_copy = caller.keeps_copy
+            self._decode = _undecoded if self.keeps_copy else decode_answer if calling else decode_request
         elif not calling:
             self._check_name(hello.address)
         elif hello.address != self._called:
@@ -503,7 +520,7 @@ class WireSession:
         if not hmac.compare_digest(tag, self._receive.tag(body)):
             raise WireError("tag", "a frame was forged, changed, repeated or lost on the way")
 
-    def _message(self, body: bytearray) -> Message | Request | Answer | None:
+    def _message(self, body: bytearray) -> Received | None:
         """Return the message in a body, or None if it is a ping."""
         if self._receive is not None:
             self._verify(body)

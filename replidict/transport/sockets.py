@@ -18,11 +18,9 @@ from replidict.errors import ReplidictError
 from replidict.fork_hooks import closed_in_child, open_closed_in_child
 from replidict.logging_thread import LogThrottle
 from replidict.operating_system import listen_alone, socket_error
-from replidict.protocol.client_messages import Answer, Request
-from replidict.protocol.peer_messages import Message
 from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
-from replidict.transport.handshake import Opened, WireSession
+from replidict.transport.handshake import Opened, Received, WireSession
 
 # -- host lookup ------------------------------------------------------------------------------------------------------
 
@@ -100,7 +98,9 @@ class SocketConnection:
         self.node: Node | None = None
         """The peer, once both sides have accepted each other."""
         self.on_message: Callable[[Any], None] | None = None
-        """Called with each message from the peer `node`."""
+        """Called with each message from the peer `node`, or between a node and a connected process."""
+        self.on_activity: Callable[[], None] | None = None
+        """Called when queued data has been sent, and when the connection has failed."""
         self.client: int | None = None
         """The client's number, if the other side is a client."""
         self.parting = False
@@ -113,6 +113,8 @@ class SocketConnection:
         self.heard_at = self.sent_at = 0.0
         self.dead = False
         """Set when the connection has failed. Its owner must stop using it and close it."""
+        self.error: WireError | None = None
+        """Why the connection has failed."""
         self.ended = False
         """Set when the other end has closed the connection."""
         self.wants_write = self.connecting
@@ -337,7 +339,8 @@ def connected(sock: socket.socket) -> bool:
 #
 # Rules:
 #
-# 1. The work per event is limited. Clients and unauthenticated connections have a smaller read limit than peers.
+# 1. The work per event is limited. Clients and unauthenticated connections have a smaller read limit than peers
+#    and connected processes.
 # 2. Connections are closed in `close_failed`, never during a poll, so that no event reaches the wrong socket.
 # 3. Invalid data from the network raises no exception here. Exceptions from the owner's callbacks are not caught,
 #    because they must stop the node.
@@ -363,7 +366,7 @@ class Traffic:
         clock: Callable[[], float],
         *,
         handshake_timeout: float,
-        on_event: Callable[[SocketConnection, Message | Request | Answer | Opened], None],
+        on_event: Callable[[SocketConnection, Received | Opened], None],
         moved: Callable[[SocketConnection], None],
         ended: Callable[[SocketConnection, str, str, bool], None],
     ) -> None:
@@ -412,8 +415,11 @@ class Traffic:
         connection, `code` is "ended" if the other end definitely closed it, and "lost" otherwise."""
         if not connection.dead:
             connection.dead, connection.ended = True, code in ("ended", "closed")
+            connection.error = WireError(code, text, by_peer)
             self.dead.append(connection)
             self._ended(connection, code, text, by_peer)
+            if connection.on_activity is not None:
+                connection.on_activity()
 
     def close_failed(self) -> Iterator[SocketConnection]:
         """Close the failed connections, and yield each of them."""
@@ -422,6 +428,7 @@ class Traffic:
             self._poller.unsubscribe(connection.fd)
             del self.connections[connection.fd]
             connection.sock.close()
+            connection.on_message = connection.on_activity = None  # they may refer back to the connection
             yield connection
 
     def _on_event(self, fd: int, mask: int) -> None:
@@ -433,6 +440,8 @@ class Traffic:
             return
         if mask & _WRITE:
             self._flush(connection)
+            if connection.on_activity is not None:
+                connection.on_activity()
         if mask & _READ and not connection.dead:
             self._read(connection)
 
@@ -451,7 +460,7 @@ class Traffic:
         self.say(connection)
 
     def _read(self, connection: SocketConnection) -> None:
-        room = READ_BYTES_UNAUTHENTICATED if connection.node is None else READ_BYTES
+        room = READ_BYTES_UNAUTHENTICATED if connection.on_message is None else READ_BYTES
         try:
             data = self._buffer.receive(connection.sock, room)
         except BlockingIOError:

@@ -15,13 +15,24 @@ from typing_extensions import override
 
 from replidict.logging_thread import Logger, LogThrottle
 from replidict.options import FRAME_MAX
-from replidict.protocol.client_messages import Answer, Request
+from replidict.protocol.client_messages import Request
 from replidict.protocol.peer_messages import MembersAre, Message, Process, encode
 from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
 from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair
 from replidict.transport.framing import TAG_BYTES, frame
-from replidict.transport.handshake import CLOSE, OPENED, PING, Hello, NodeIdentity, Opened, SessionState, WireSession
+from replidict.transport.handshake import (
+    CLOSE,
+    OPENED,
+    PING,
+    Hello,
+    NodeIdentity,
+    Opened,
+    Received,
+    SessionState,
+    WireSession,
+)
+from replidict.transport.process_connections import PROCESS_SILENCE, ProcessConnection
 from replidict.transport.sockets import Listener, SocketConnection, Traffic
 from replidict.transport.timeouts import PING_INTERVAL, Timeouts
 from replidict.version import Release
@@ -136,6 +147,8 @@ class TcpTransport(Transport):
         self.clients = Clients(
             self._traffic.queue, self._send_and_close, self._traffic.fail, self._tag_bytes, max_frame_bytes
         )
+        self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
+        """Called when a connected process has authenticated. It must either serve or close the connection."""
         self.due = self._wake = float("-inf")
         self._destroyed = False
         self._cut = frozenset[str]()
@@ -261,7 +274,7 @@ class TcpTransport(Transport):
 
     # -- connections ------------------------------------------------------------------------------------------------
 
-    def _on_event(self, connection: SocketConnection, event: Message | Request | Answer | Opened) -> None:
+    def _on_event(self, connection: SocketConnection, event: Received | Opened) -> None:
         """Handle a message or event from any connection other than an established peer connection."""
         if event is OPENED:
             self._open(connection)
@@ -290,6 +303,9 @@ class TcpTransport(Transport):
         # The session has already sealed some frames of its own, so these must be queued before any others.
         self._traffic.say(connection)
         session, now = connection.session, self._clock()
+        if session.keeps_copy:
+            self.on_process(ProcessConnection(self._traffic, connection))
+            return
         if session.is_client:
             self.clients.come(connection, now)
             return
@@ -426,6 +442,8 @@ class TcpTransport(Transport):
         elif connection.node is not None:
             due, code = connection.heard_at + self._timeouts.silence, "silent"
             why = f"nothing heard for {self._timeouts.silence:.3g} s"
+        elif connection.on_message is not None:  # a connected process
+            due, code, why = connection.heard_at + PROCESS_SILENCE, "dropped", "it has stopped sending pings"
         else:
             due, code = connection.deadline, "dropped" if connection.parting else "timeout"
             why = "no answer" if connection.connecting else "the handshake took too long"

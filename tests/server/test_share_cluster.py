@@ -15,8 +15,8 @@ import pytest
 from replidict import ReadTimeout
 from replidict.api.internals import let_attach
 from replidict.node import proposals
-from replidict.node.attached_copy import HostConnection
-from replidict.server import attached_processes
+from replidict.node.host_connection import HostConnection
+from replidict.server import copy_feed
 from replidict.threads import clock
 from tests.support.clusters import (
     QUICK,
@@ -116,7 +116,7 @@ def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
 
 def test_a_busy_process_hears_of_the_next_leader(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that is still receiving large values learns of a new leader as soon as it has received them."""
-    monkeypatch.setattr(attached_processes, "STATUS_INTERVAL", 1e9)
+    monkeypatch.setattr(copy_feed, "STATUS_INTERVAL", 1e9)
     with attached_to(nodes[0]) as d:
         leader = leader_of(nodes)
         d["a"] = 1

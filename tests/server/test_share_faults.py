@@ -24,10 +24,10 @@ from pysyncobj.poller import createPoller
 from replidict import DiskFull, NotCommitted, ReadTimeout, ReplidictError
 from replidict.api.internals import let_attach
 from replidict.machine import outcomes
-from replidict.node.attached_copy import HostConnection
+from replidict.node.host_connection import HostConnection
 from replidict.node.raft_node import RaftNode
 from replidict.protocol import attach_messages as msg
-from replidict.server import attached_processes
+from replidict.server import copy_feed
 from replidict.storage import ballast, directory
 from replidict.transport import unix
 from replidict.transport.framing import frame
@@ -77,11 +77,11 @@ def test_a_host_that_does_not_answer(tmp_path: Path, caplog: pytest.LogCaptureFi
 def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node queues only a limited amount for a process that reads nothing."""
     monkeypatch.setattr(unix, "FULL_BYTES", 10_000)
-    monkeypatch.setattr(attached_processes, "STATUS_INTERVAL", 0.0)
+    monkeypatch.setattr(copy_feed, "STATUS_INTERVAL", 0.0)
     with served(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
         suspended.setblocking(True)
         suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))
-        serving = node_of(host).after_step.__self__  # type: ignore[union-attr]
+        serving = node_of(host).after_step[0].__self__  # type: ignore[attr-defined]
         wait_until(lambda: bool(serving.status().attached), "it is attached")
         (process,) = serving._processes.values()
         for number in range(3_000):

@@ -1,0 +1,148 @@
+"""The node's side of `connect`: accepts connected processes, and serves them as `copy_feed` describes.
+
+Rules:
+
+1. A lost connection ends no lease, because the process may carry on through another node.
+2. A process that already has a copy is accepted only by the same cluster. The cluster id is not enough to tell, because
+   a cluster that is wiped and founded again has the same one (see `cluster_identity`).
+3. The two sides share no clock, so the node only repeats the process's own timestamps, and adds durations.
+4. While no process is connected, nothing here runs in the node's steps.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+import msgspec
+from typing_extensions import override
+
+from replidict.logging_thread import Logger
+from replidict.node.admin import ClusterAdmin
+from replidict.node.raft_node import RaftNode
+from replidict.protocol import attach_messages as msg
+from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
+from replidict.transport.framing import FrameConnection, WireError
+from replidict.transport.process_connections import CONNECT_LEVEL
+from replidict.version import EARLIER_LEVELS, LEVEL, Release
+
+logger = Logger(__name__)
+
+CONNECTED_MAX = 256 if sys.platform == "win32" else 512
+"""The maximum number of connected processes. On Windows, `select` can't watch more than 512 sockets in total."""
+
+WAITING_MAX = 32
+"""How many more connections are kept open, so that they can be told why they are refused."""
+
+
+class IncomingConnection(FrameConnection, Protocol):
+    """The connection of a process that has authenticated."""
+
+    remote: str
+
+    def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
+        """Set the callbacks, which are the same as those of a `UnixConnection`."""
+
+
+class _RemoteProcess(Subscriber):
+    connection: IncomingConnection
+
+    def __init__(self, connection: IncomingConnection) -> None:
+        super().__init__()
+        self.connection, self.accepted = connection, False
+
+
+def cluster_identity(node: RaftNode) -> str:
+    """Return a str that differs between any two clusters that have reached `CONNECT_LEVEL`. `restore` and `recover`
+    change its first part, and founding a cluster again changes the second."""
+    return f"{node.store.identity.cluster_id} {node.machine.system_rows.get('identity', b'').decode()}"
+
+
+class ConnectedProcesses(CopyFeed[_RemoteProcess]):
+    """The processes that are connected to one node. Only the node's thread may call the methods."""
+
+    def __init__(self, node: RaftNode, cluster: ClusterAdmin) -> None:
+        super().__init__(node, cluster, "connected")
+
+    def add(self, connection: IncomingConnection) -> None:
+        """Serve a process that has authenticated."""
+        if len(self._processes) >= CONNECTED_MAX + WAITING_MAX:
+            connection.close()
+            return
+        if not self._processes:
+            self._node.after_step += (self.step,)
+            self._reported = None
+        process = _RemoteProcess(connection)
+        self._processes[id(process)] = process
+        connection.listen(partial(self._on_message, process), self._request_full_step)
+
+    @override
+    def step(self) -> None:
+        for key in [key for key, process in self._processes.items() if process.connection.dead]:
+            process = self._processes.pop(key)
+            process.rows = None
+            if process.accepted:
+                address, connection = self._node.engine.address, process.connection
+                logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
+        self._feed([process for process in self._processes.values() if process.accepted])
+        if not self._processes:
+            self._stop_stepping()
+
+    def _on_message(self, process: _RemoteProcess, body: bytearray) -> None:
+        try:
+            message = msg.decode_from_connected(body)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise WireError("protocol", f"not a message of this release: {error}") from error
+        if isinstance(message, msg.Connect) == process.accepted:
+            raise WireError("protocol", "a process must introduce itself first, and only once")
+        if isinstance(message, msg.Connect):
+            self._connect(process, message)
+        elif isinstance(message, msg.Ping):
+            self._pong(process, message.sent)
+        else:
+            self._handle(process, message)
+
+    def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
+        process.release = Release(EARLIER_LEVELS.get(message.release, LEVEL), message.release)
+        if (refusal := self._refusal(process, message)) is not None:
+            if not process.connection.full:
+                self._send(process, refusal)
+            return
+        address = self._node.engine.address
+        process.accepted, process.status = True, self._status  # the next step replaces the status if it is outdated
+        process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
+        self._send(process, msg.Connected(cluster_identity(self._node), address))
+        self._pong(process, message.sent)
+        self._request_full_step()
+        logger.info("%s: a process on %s has connected", address, process.connection.remote)
+
+    def _refusal(self, process: _RemoteProcess, message: msg.Connect) -> msg.AttachRefused | None:
+        node = self._node
+        if message.version != msg.VERSION:
+            return msg.AttachRefused(f"its release of replidict can't serve release {message.release}: use the same")
+        if process.release.level < node.machine.level:
+            return msg.AttachRefused(too_old(process))
+        if node.machine.level < CONNECT_LEVEL:
+            why = (
+                f"connect needs feature level {CONNECT_LEVEL}, and its cluster has level {node.machine.level}, because "
+                f"{node.feature_level.obstacle(CONNECT_LEVEL)}"
+            )
+            return msg.AttachRefused(why, try_again=True)
+        if message.identity not in ("", cluster_identity(node)):
+            return msg.AttachRefused(
+                "it belongs to another cluster than the one that this process has its copy from: the cluster was "
+                "restored, recovered, or wiped and founded again. Close this dict, and connect again"
+            )
+        if sum(each.accepted and not each.connection.dead for each in self._processes.values()) >= CONNECTED_MAX:
+            why = f"it has {CONNECTED_MAX} connected processes, its maximum: close some of them, or add a member"
+            return msg.AttachRefused(why, try_again=True)
+        return None
+
+    def _pong(self, process: _RemoteProcess, echo: float) -> None:
+        """Answer a ping (rule 3). If the connection is full, the queued data shows that this node is alive."""
+        if not process.connection.full:
+            engine = self._node.engine
+            age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
+            self._send(process, msg.Pong(echo, self._node.cluster_clock.now(), engine.state.commit_index, age))

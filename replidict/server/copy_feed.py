@@ -1,0 +1,365 @@
+"""Sends the log to processes that keep a copy of the dict, and accepts their commands. This module uses no sockets.
+
+Rules:
+
+1. The node's thread serves all processes, and never blocks. Only requests that may block run in other threads.
+2. Entries are read from the log only when a process's connection can take more data, so nothing piles up in memory for
+   a slow process. If the log no longer has the next entry that a process needs, the process is sent the whole state
+   again. The entries that follow this state are then retained until the process has caught up. A suspended process
+   might never catch up, so the log may exceed its usual size by at most `CATCH_UP` times the size of the state.
+3. Sending the state must not hold up writes. So one step copies the state for at most one process, and sends each
+   process at most one chunk of it.
+4. Commands are checked, because every node must be able to apply what is in the log.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Generic, TypeVar
+
+from msgspec.structs import replace as replace_in
+
+from replidict.errors import ReplidictError
+from replidict.logging_thread import Logger
+from replidict.machine import commands as cmd
+from replidict.node.admin import ClusterAdmin
+from replidict.node.proposals import WINDOW
+from replidict.node.raft_node import RaftNode
+from replidict.protocol import attach_messages as msg
+from replidict.protocol.peer_messages import TransferTo
+from replidict.security import member_of
+from replidict.server.request_handler import NO_THREAD, in_parts
+from replidict.status import Status
+from replidict.storage.log import LOG_RETAIN_BYTES
+from replidict.threads import Workers
+from replidict.transport.framing import FrameConnection, WireError
+from replidict.version import LEVEL, THIS
+
+logger = Logger(__name__)
+
+THREADS = 4
+CHUNK_BYTES = 256 * 1024
+CATCH_UP = 4
+STATUS_INTERVAL = 1.0
+
+COMMANDS_MAX = 4 * WINDOW
+"""How many commands of one process may wait for the leader. Any more are dropped, and the process resends them."""
+
+REQUESTS_MAX = 10_000
+"""A process is disconnected if this many of its requests are unanswered, or their answers unread."""
+
+
+class Subscriber:
+    """A process that keeps a copy of the dict."""
+
+    connection: FrameConnection
+
+    def __init__(self) -> None:
+        self.release = THIS
+        self.requests = self.unread_replies = 0
+        self.oldest_state = 0
+        """The process must not be sent a state from before this log index."""
+        self.sent = 0
+        """The index of the last entry sent to the process."""
+        self.rows: Iterator[list[msg.Row]] | None = None
+        """While the whole state is being sent to the process: the remaining rows, in chunks. Otherwise None."""
+        self.applied = 0
+        """The index of the last entry that the process has applied, as it last reported."""
+        self.state_at: int | None = None
+        """The log index of the state that was last sent to the process, or None once the process has caught up with it.
+        `state_bytes` is the size of the rows sent."""
+        self.state_bytes = 0
+        self.status: bytes | None = None
+        """The node's latest status, as an encoded message, if it has not been sent to the process yet."""
+        self.watchers = 0
+        self.commands: deque[bytes] = deque()
+        """Commands that can't be sent to the leader yet."""
+
+
+Served = TypeVar("Served", bound=Subscriber)
+
+
+class CopyFeed(ABC, Generic[Served]):
+    """The processes of one kind that use a node. Only the node's thread may call the methods, unless they say
+    otherwise."""
+
+    def __init__(self, node: RaftNode, cluster: ClusterAdmin, kind: str) -> None:
+        self._node, self._cluster, self._kind = node, cluster, kind
+        self._processes: dict[int, Served] = {}
+        self._workers = Workers(f"replidict {node.engine.address} {kind}", THREADS)
+        self._may_copy_state = True
+        self._status = b""  # the last `NodeStatus` message
+        self._route: object = None
+        self._routes = 0
+        self._reported: object = None
+        self._expired = 0
+        self._report_at = 0.0
+        self._entries: tuple[int, int, bytes] = 0, 0, b""  # the last `Entries` message: first index, last index, body
+
+    @abstractmethod
+    def step(self) -> None:
+        """Handle the processes that have disconnected, and call `_feed` with the others."""
+
+    def _request_full_step(self) -> None:
+        self._node.engine.needs_full_step = True
+
+    # -- messages from processes --------------------------------------------------------------------------------------
+
+    def _handle(self, process: Served, message: msg.Forward | msg.Report | msg.AskIndex | msg.Request) -> None:
+        match message:
+            case msg.Forward(command):
+                self._forward(process, command)
+            case msg.Report(watchers, times, applied):
+                process.watchers, process.applied = watchers, applied
+                self._node.statistics.add(times)
+            case _:
+                self._begin_request(process, message)
+
+    def _begin_request(self, process: Served, request: msg.AskIndex | msg.Request) -> None:
+        process.requests += 1
+        if process.requests + process.unread_replies > REQUESTS_MAX:
+            raise WireError("protocol", "it sends requests without waiting for the answers")
+        number = request.number
+        if isinstance(request, msg.AskIndex):
+            self._node.engine.read_index.ask(lambda index: self._reply(process, msg.Reply(number, index)))
+        elif not self._workers.put((id(process), number), partial(self._serve, process, request)):
+            self._reply(process, msg.Reply(number, error="ReplidictError", text=NO_THREAD))
+        self._request_full_step()
+
+    def _reply(self, process: Served, reply: msg.Reply) -> None:
+        process.requests -= 1
+        process.unread_replies = process.unread_replies + 1 if process.connection.full else 0
+        self._send(process, reply)
+
+    def _send(self, process: Served, message: msg.FromHost | msg.ToConnected) -> None:
+        process.connection.send(msg.encode(message))
+
+    def _forward(self, process: Served, command: bytes) -> None:
+        """Check a command (rule 4), and send it to the leader."""
+        try:
+            decoded = cmd.decode(command)
+        except (ValueError, RecursionError) as error:
+            raise WireError("protocol", f"not a command of this release: {error}") from error
+        if not isinstance(decoded, cmd.Batch | cmd.OpenSession):
+            raise WireError("protocol", "it has sent a command that only a leader may append")
+        if isinstance(decoded, cmd.Batch):
+            self._on_batch(process, decoded)
+        if len(process.commands) < COMMANDS_MAX:
+            process.commands.append(command)
+        self._pass_on(process)
+        self._node.engine.needs_replication = True  # a full step is not needed
+
+    def _on_batch(self, process: Served, batch: cmd.Batch) -> None:
+        """Called with each batch of a process, before it is sent to the leader."""
+
+    def _pass_on(self, process: Served) -> None:
+        """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
+        while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process, process.commands[0])):
+            process.commands.popleft()
+
+    def _trim_to_fit(self, process: Served, command: bytes) -> bytes:
+        """Return the command to forward. If a batch doesn't fit on the disk, its operations that store values are
+        dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
+        drops operations here."""
+        forwarding = self._node.engine.forwarding
+        if forwarding.alone and not forwarding.has_room(len(command)):
+            batch = cmd.decode(command)
+            if isinstance(batch, cmd.Batch):
+                others = [each for each in batch.operations if not each.stored_values()]
+                if len(others) < len(batch.operations):
+                    self._reported = None  # report the free space to the processes before they apply this batch
+                    # A process of release 0.2.0 expects the results of all operations, or none.
+                    return cmd.encode(replace_in(batch, operations=[] if process.release.level < 3 else others))
+        return command
+
+    # -- messages to processes ----------------------------------------------------------------------------------------
+
+    def _feed(self, processes: Iterable[Served]) -> None:
+        """Send these processes the node's status and the newly applied entries."""
+        self._report_status(self._node.engine.clock())
+        self._may_copy_state = True
+        for process in processes:
+            if process.commands:
+                self._pass_on(process)
+            if process.status is not None and not process.connection.full:
+                process.connection.send(process.status)
+                process.status = None
+            if self._node.is_readable:
+                self._send_log(process)
+        self._keep_log()
+
+    def _keep_log(self) -> None:
+        """Keep the log entries that a process still needs to catch up after it was sent the whole state (rule 2)."""
+        store = self._node.store
+        wanted = [
+            process.sent
+            for process in self._processes.values()
+            if process.state_at is not None and store.log.bytes <= LOG_RETAIN_BYTES + CATCH_UP * process.state_bytes
+        ]
+        if wanted:
+            store.wanted_after[self._kind] = min(wanted)
+        else:
+            store.wanted_after.pop(self._kind, None)
+
+    def _report_status(self, now: float) -> None:
+        """Queue the node's status for all processes whenever it changes, and at least every `STATUS_INTERVAL`
+        seconds."""
+        node, engine = self._node, self._node.engine
+        route = engine.forwarding.route()
+        if route != self._route:
+            self._route = route
+            self._routes += 1
+            for process in self._processes.values():
+                process.commands.clear()  # processes resend unanswered commands when the route changes
+        peers = engine.peers.values()
+        links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
+        state, full = engine.state, not engine.state.has_room()
+        unusual = engine.forwarding.frees_room, node.read_only
+        told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
+        expired = node.machine.hidden_by if node.reads.ahead else 0
+        if told == self._reported and now < self._report_at and expired in (0, self._expired):
+            return
+        self._reported, self._report_at, self._expired = told, now + STATUS_INTERVAL, expired
+        if engine.forwarding.alone:
+            node.store.has_room(state.options.max_value_bytes)  # makes room for a large value, if possible
+        level = node.feature_level
+        too_high, final = "", False
+        if level.current < LEVEL:
+            needed = level.current + 1
+            too_high, final = level.why_not(needed), level.refusal(needed) is not None
+        number = None if route is None else self._routes
+        # The node's `fresh_as_of` is infinite if it is the only voter, but the copies may lack writes made after `now`.
+        fresh_as_of = min(engine.read_index.fresh_as_of, now)
+        time = node.cluster_clock.now()
+        report = msg.NodeStatus(
+            route=number,
+            status=self._reported_status(),
+            clock=time,
+            at=now,
+            fresh_as_of=fresh_as_of,
+            too_high=too_high,
+            final=final,
+            disk_full=full,
+            expired=expired,
+            frees_room=engine.forwarding.frees_room,
+        )
+        self._announce(report)
+
+    def _reported_status(self) -> Status:
+        return self._node.status()
+
+    def _announce(self, report: msg.NodeStatus) -> None:
+        self._status = msg.encode(report)
+        for process in self._processes.values():
+            process.status = self._status
+
+    def _send_log(self, process: Served) -> None:
+        """Send entries until the connection is full. If the log no longer has the next entry, send the whole state
+        first (rules 2 and 3)."""
+        engine, connection = self._node.engine, process.connection
+        applied = engine.state.last_applied
+        while process.rows is not None or process.sent < applied:
+            if connection.full or connection.dead or applied < process.oldest_state:
+                return
+            if process.rows is not None:
+                rows = next(process.rows, [])
+                process.state_bytes += sum(map(_size_of, rows))
+                self._send(process, msg.Rows(rows, last=not rows))
+                if rows:
+                    self._request_full_step()
+                    return
+                process.rows = None
+            elif process.release.level < engine.machine.level:  # the level has risen since the process was accepted
+                self._send(process, msg.AttachRefused(too_old(process)))
+                process.sent = applied
+            elif process.sent >= self._node.store.log.start.index:
+                connection.send(self._entries_from(process.sent + 1))
+                process.sent = self._entries[1]
+            elif self._may_copy_state:
+                self._may_copy_state = False
+                self._begin_state(process)
+            else:
+                self._request_full_step()
+                return
+        if process.state_at is not None and process.applied >= process.state_at:
+            process.state_at = None
+
+    def _entries_from(self, first: int) -> bytes:
+        """Return an encoded message with the entries from `first` on. The last message is cached, because other
+        processes usually need the same one."""
+        applied = self._node.engine.state.last_applied
+        if self._entries[0] != first or self._entries[1] < applied:
+            entries = self._node.store.log.entries_from(first, CHUNK_BYTES)[: applied - first + 1]
+            body = msg.encode(msg.Entries(first, [entry.command for entry in entries]))
+            self._entries = first, first + len(entries) - 1, body
+        return self._entries[2]
+
+    def _begin_state(self, process: Served) -> None:
+        machine, applied = self._node.machine, self._node.machine.applied_index
+        sessions = [(number, each.sequence, each.used, list(each.replies)) for number, each in machine.sessions.items()]
+        header = msg.StateHeader(applied, machine.revision, machine.next_position, sessions, dict(machine.system_rows))
+        self._send(process, header)
+        rows = ((item.position, item.key, item.value, item.revision) for _, item in machine.pairs())
+        process.rows = in_parts(rows, _size_of, CHUNK_BYTES)
+        process.sent, process.state_at, process.state_bytes = applied, applied, 0
+
+    # -- requests, in worker threads ----------------------------------------------------------------------------------
+
+    def _serve(self, process: Served, request: msg.Request) -> None:
+        try:
+            reply = self._reply_to(request)
+        except (ReplidictError, ValueError, OSError) as error:
+            reply = msg.error_reply(request.number, error)
+        except Exception:
+            logger.exception("%s: could not do what a process asked", self._node.engine.address)
+            why = "an internal error of the process that runs the node: see its log"
+            reply = msg.Reply(request.number, error="ReplidictError", text=why)
+        with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
+            self._node.call(lambda: self._reply(process, reply))
+
+    def _reply_to(self, request: msg.Request) -> msg.Reply:
+        if not isinstance(request, msg.ChangeMembers):
+            return msg.Reply(request.number, members=list(self._cluster.members()))
+        change = request.change
+        if change.address is not None:
+            member_of(change.address)  # raises `ValueError` if it is invalid
+        if isinstance(change, TransferTo):
+            self._cluster.hand_over(change.address, request.seconds)
+        else:
+            self._cluster.change(change, request.seconds)
+        return msg.Reply(request.number)
+
+    # -- closing ------------------------------------------------------------------------------------------------------
+
+    def close(self, failure: ReplidictError) -> None:
+        """Disconnect all processes, because the node has stopped with this error."""
+        self._stop_stepping()
+        self._workers.close()
+        for process in self._processes.values():
+            process.connection.close()
+        self._processes = {}
+
+    def _stop_stepping(self) -> None:
+        self._node.after_step = tuple(each for each in self._node.after_step if each != self.step)
+
+    def join(self) -> None:
+        """Wait for requests in progress. Stop the node first, and don't call this in a worker thread."""
+        self._workers.join()
+
+
+def too_old(process: Subscriber) -> str:
+    """Return the refusal for a process whose release can't read the cluster's log."""
+    return (
+        f"this program has release {process.release.version} of replidict, and all members of the cluster have a later "
+        "one, whose log it can't read: upgrade it, too"
+    )
+
+
+def _size_of(row: msg.Row) -> int:
+    """Return the approximate size of a row in a message, in bytes."""
+    _, key, value, _ = row
+    return 256 + len(key) + len(value)

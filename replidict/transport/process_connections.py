@@ -1,0 +1,140 @@
+"""The TCP connections between a node and its connected processes: either end of one, and how a process opens them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from pysyncobj.poller import Poller
+
+from replidict.errors import ReplidictError, SecurityError
+from replidict.options import FRAME_MAX
+from replidict.security import Security, is_loopback, split_address
+from replidict.threads import CallInThread, clock
+from replidict.transport.framing import WireError, frame
+from replidict.transport.handshake import CREDENTIALS, NodeIdentity, SessionState, WireSession
+from replidict.transport.sockets import SocketConnection, Target, Traffic, dial, look_up, numeric, reason
+from replidict.transport.unix import FULL_BYTES
+
+PROCESS_SILENCE = 30.0
+"""A node disconnects a process from which it has received nothing for this many seconds."""
+
+CONNECT_LEVEL = 4
+"""The feature level that a cluster needs before processes can connect to it."""
+
+Handler = Callable[[bytearray], None]
+
+
+class ProcessConnection:
+    """One end of an authenticated connection, as a `FrameConnection`."""
+
+    def __init__(self, traffic: Traffic, connection: SocketConnection) -> None:
+        self._traffic, self._connection = traffic, connection
+        self.remote = connection.remote
+        """The host at the other end, for log messages."""
+
+    def listen(self, on_message: Handler, on_activity: Callable[[], None]) -> None:
+        """Set the callbacks, which are the same as those of a `UnixConnection`."""
+        self._connection.on_message, self._connection.on_activity = on_message, on_activity
+
+    @property
+    def dead(self) -> bool:
+        """Whether the connection has failed."""
+        return self._connection.dead
+
+    @property
+    def why(self) -> str:
+        """Why the connection has failed."""
+        return str(self._connection.error)
+
+    @property
+    def full(self) -> bool:
+        """Whether the send queue is full."""
+        return self._connection.queued > FULL_BYTES
+
+    def send(self, body: bytes) -> None:
+        """Send a frame now, or queue it."""
+        if not self._connection.dead:
+            self._traffic.queue(self._connection, frame(body, self._connection.session.tag_bytes))
+
+    def close(self) -> None:
+        """Have the connection closed after the current poll."""
+        self._traffic.fail(self._connection, "dropped", "this side has closed it")
+
+
+class OutgoingConnection(ProcessConnection):
+    """The end of the connected process, which exists before the handshake."""
+
+    def __init__(self, traffic: Traffic, connection: SocketConnection, on_message: Handler) -> None:
+        super().__init__(traffic, connection)
+        self._on_message = on_message
+
+    @property
+    def received_at(self) -> float:
+        """When the last bytes arrived."""
+        return self._connection.heard_at
+
+    def is_open(self) -> bool:
+        """Whether the handshake is complete. Raises `SecurityError` if it has failed because of the credentials, and
+        `ReplidictError` if it has failed for another reason."""
+        error, session = self._connection.error, self._connection.session
+        if error is not None:
+            raise _handshake_error(error)
+        if session.state is not SessionState.OPEN or session.peer is None:
+            return False
+        if session.peer.level < CONNECT_LEVEL:
+            raise ReplidictError(f"it runs replidict {session.peer.release.version}, and connect needs 0.4.0 or later")
+        self._connection.on_message = self._on_message
+        return True
+
+
+def _handshake_error(error: WireError) -> ReplidictError:
+    kind = SecurityError if error.code in CREDENTIALS else ReplidictError
+    return kind(f"it refuses this process: {error.text}" if error.by_peer else error.text)
+
+
+class TcpDialer:
+    """Opens the connections of one connected process, without blocking."""
+
+    def __init__(self, poller: Poller, security: Security) -> None:
+        self._security = security
+        self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=_ignore, moved=_ignore, ended=_ignore)
+        self._lookups: dict[str, CallInThread[list[Target]]] = {}
+        self._dialed = Counter[str]()
+
+    def dial(self, address: str, on_message: Handler) -> OutgoingConnection | None:
+        """Begin to connect. Returns None while the host name is being looked up. If the name has several IP addresses,
+        each call tries the next one. Raises `ReplidictError` if the attempt fails at once."""
+        host, port = split_address(address)
+        if self._security.loopback_only and not is_loopback(host):
+            raise ReplidictError("it is not a loopback address, so connecting to it needs secret= or tls=")
+        targets = numeric(host, port)
+        if not targets:
+            if address not in self._lookups:
+                self._lookups[address] = CallInThread(partial(look_up, host, port), "replidict-lookup")
+            if not self._lookups[address].done():
+                return None
+            targets = self._lookups.pop(address).result()
+        self._dialed[address] += 1
+        try:
+            sock = dial(targets[(self._dialed[address] - 1) % len(targets)])
+        except OSError as error:
+            raise ReplidictError(reason(error)) from error
+        with suppress(SecurityError, OSError):  # the old certificates stay in use
+            self._security.read_if_replaced()
+        me = NodeIdentity("", "", "", keeps_copy=True)
+        session = WireSession(me, self._security, b"", called=address, max_frame_bytes=FRAME_MAX)
+        connection = SocketConnection(sock, session, host, address, deadline=float("inf"))
+        self._traffic.add(connection)
+        return OutgoingConnection(self._traffic, connection, on_message)
+
+    def tick(self) -> None:
+        """Close the sockets of connections that have failed or were closed."""
+        for _ in self._traffic.close_failed():
+            pass
+
+
+def _ignore(*_: object) -> None:
+    """Do nothing."""
