@@ -57,10 +57,12 @@ from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
 from replidict.node.arguments import (
     HAND_OVER,
+    addresses_of,
     check_has_run,
     check_kinds,
     check_plain,
     check_takes,
+    credentials_of,
     founders_of,
     listening_at,
     member_to_join,
@@ -81,6 +83,7 @@ from replidict.paths import expand_home
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import TLS, Strings, member_of
+from replidict.server.connected_host import ConnectedHost
 from replidict.server.node_process import locked, opener, taken_over
 from replidict.server.shared_node import SharedNode
 from replidict.status import LockInfo, Member, Status
@@ -236,6 +239,63 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         seconds = seconds_of(timeout, "timeout")
         d = cls.__new__(cls)
         d._use(DictCore.owning(SharedNode(path, None, codec, options, seconds), codec, options, seconds))
+        return d
+
+    @classmethod
+    def connect(
+        cls,
+        addresses: str | Strings,
+        *,
+        timeout: float = 10.0,
+        tls: TLS | None = None,
+        secret: str | bytes | None = None,
+        insecure: bool = False,
+        codec: Codec = DEFAULT_CODEC,
+        options: Options = Options(),  # noqa: B008 -- frozen
+    ) -> Self:
+        """Use a cluster over the network, without becoming a member.
+
+        This process needs no directory and no port. It keeps a copy of the whole dict in memory, so plain reads need no
+        network, and it has all the methods of a member. It learns the addresses of the other members, and fails over
+        to one of them if its node dies, hangs or is cut off from the majority. Its copy never goes back, its writes are
+        applied only once, and its locks, leases and watches carry on.
+
+        The method returns once the copy is loaded. Child processes that `os.fork` creates can use the dict, too. Each
+        makes a connection of its own.
+
+        Args:
+            addresses: The addresses of one or more members, as a list or as "host:port,host:port". They are tried in
+                this order. All members must run release 0.4.0 or later.
+            timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
+            tls: This process's certificate, which may be for any name, and the cluster's CA.
+            secret: The cluster's secret.
+            insecure: Whether to connect to non-loopback addresses even if neither `tls` nor `secret` is given.
+            codec: Encodes and decodes values, as for the constructor.
+            options: Limits for this process's writes and its history of changes. The nodes have their own options.
+
+        Returns:
+            The dict. If the cluster is later restored, recovered, or wiped and founded again, the dict stops, and its
+            methods raise `StorageError`.
+
+        Raises:
+            ValueError: An argument is invalid.
+            SecurityError: The secret or the certificate is missing or wrong.
+            ReplidictError: No node accepted this process within `timeout`. The message gives the reason for each
+                address.
+
+        Example:
+            >>> from replidict.testing.cluster import free_addresses
+            >>> [address] = free_addresses(1)
+            >>> with ReplicatedDict("node", address=address) as node, ReplicatedDict.connect(address) as client:
+            ...     client["greeting"] = "hello"
+            ...     node["greeting"]
+            'hello'
+        """
+        check_kinds(options, codec, tls, False)
+        seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
+        host = ConnectedHost(members, credentials_of(members, tls, secret, insecure), codec, options, seconds)
+        d = cls.__new__(cls)
+        d._use(DictCore.owning(host, codec, options, seconds))
         return d
 
     def _use(self, core: DictCore[K, V]) -> None:
@@ -1831,7 +1891,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         else:
             state = "closed"
         under = f" {self._core.keyspace.prefix!r} of" if self._core.keyspace.prefix else ""
-        return f"<{type(self).__name__}{under} {host.address} in {str(host.path)!r}, {state}>"
+        where = f"{host.address} in {str(host.path)!r}"
+        if isinstance(host, ConnectedHost):
+            where = f"connected to {host.address}"
+        return f"<{type(self).__name__}{under} {where}, {state}>"
 
 
 class SubDict(ReplicatedDict[str, V]):

@@ -96,7 +96,8 @@ class ConnectedAdmin(AttachedAdmin):
 class ConnectedHost(CopyHost):
     """One program's connection to a cluster, and its copy of the dict."""
 
-    path = None
+    path = Path(os.devnull)
+    """A connected process has no directory, and so no files."""
 
     def __init__(
         self, addresses: list[str], security: Security, codec: Codec, options: Options, timeout: float
