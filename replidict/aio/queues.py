@@ -12,7 +12,8 @@ from replidict.api.core import HasCore, V
 from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
-from replidict.api.transaction import Transaction
+from replidict.api.transaction import Transaction, warn_if_in_body
+from replidict.machine import commands as cmd
 
 
 class HasDriver(HasCore[V], Protocol[V]):
@@ -25,15 +26,34 @@ class HasDriver(HasCore[V], Protocol[V]):
 
 
 class Stream(BaseStream[V]):
-    """A stream. Like `replidict.Stream`, but `append` is a coroutine and `follow` returns an asynchronous iterator."""
+    """A stream. Like `replidict.Stream`, but `append` and `destroy` must be awaited, except for `append(value, t)`,
+    and `follow` returns an asynchronous iterator."""
 
     def __init__(self, d: HasDriver[V], prefix: str, keep: int | None) -> None:
         super().__init__(d, prefix, keep)
         self._driver = d._driver
 
-    async def append(self, value: V, *, timeout: float | None = None) -> int:
-        """Append a value, and return its number. See `replidict.Stream.append`."""
+    @overload
+    def append(self, value: V, t: None = None, *, timeout: float | None = None) -> Coroutine[Any, Any, int]: ...
+    @overload
+    def append(self, value: V, t: Transaction[Any, Any]) -> None: ...
+    def append(
+        self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: float | None = None
+    ) -> Coroutine[Any, Any, int] | None:
+        """Append a value: `await stream.append(value)`, or `stream.append(value, t)` with a transaction. See
+        `replidict.Stream.append`."""
+        if t is not None:
+            self._append_with(t, value, timeout)
+            return None
+        warn_if_in_body(self._core.node, "append")
+        return self._append_now(value, timeout)
+
+    async def _append_now(self, value: V, timeout: float | None) -> int:
         return await self._driver.run(self._append, value, timeout)
+
+    async def destroy(self, *, timeout: float | None = None) -> None:
+        """Remove all entries, and the stream's counter. See `replidict.Stream.destroy`."""
+        await self._driver.run(self._destroy, timeout)
 
     def follow(self, after: int | None = None) -> Following[V]:
         """Return an asynchronous iterator that yields each entry once, in order. See `replidict.Stream.follow`.
@@ -72,7 +92,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
 
 class Job(BaseJob[V]):
-    """A job. Like `replidict.Job`, but `done` and `give_back` must be awaited, except for `done(t)`."""
+    """A job. Like `replidict.Job`, but `done`, `give_back` and `fail` must be awaited, except for `done(t)`."""
 
     def __init__(self, driver: Driver, held: Held) -> None:
         super().__init__(driver.core, held)
@@ -92,24 +112,31 @@ class Job(BaseJob[V]):
     async def _done(self) -> None:
         await self._driver.run(self._finish)
 
-    async def give_back(self, delay: float = 0.0) -> None:
+    async def give_back(self, delay: float = 0.0, count: bool = True) -> None:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        await self._driver.run(self._give_back, delay)
+        await self._driver.run(self._give_back, delay, count)
+
+    async def fail(self, reason: str | BaseException) -> None:
+        """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
+        await self._driver.run(self._fail, reason)
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        if self._leave(kind is not None):
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None:
+            await self._driver.run(self._report, error)
+        elif self._leave(None):
             try:
                 await self.done()
-            except BaseException:
-                self._leave(failed=True)  # otherwise this worker would keep holding the job
+            except BaseException as failure:
+                self._leave(failure)  # otherwise this worker would keep holding the job
                 raise
 
 
 class Queue(BaseQueue[V]):
-    """A queue of jobs. Like `replidict.Queue`, but `put` and `get` must be awaited.
+    """A queue of jobs. Like `replidict.Queue`, but `put`, `get`, `retry`, `cancel` and `destroy` must be awaited,
+    except for `put(value, t)`.
 
     Example:
         >>> jobs = a.queue("mails/")
@@ -120,16 +147,48 @@ class Queue(BaseQueue[V]):
         newsletter
     """
 
-    def __init__(self, d: HasDriver[V], prefix: str, ttl: float) -> None:
-        super().__init__(d, prefix, ttl)
+    def __init__(self, d: HasDriver[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None) -> None:
+        super().__init__(d, prefix, ttl, max_attempts, time_limit)
         self._driver = d._driver
 
-    async def put(self, value: V, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
-        """Add a job, and return its number. See `replidict.Queue.put`."""
-        return await self._driver.run(self._put, value, priority, delay, timeout)
+    @overload
+    def put(
+        self,
+        value: V,
+        t: None = None,
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        unique: str | None = None,
+        timeout: float | None = None,
+    ) -> Coroutine[Any, Any, int]: ...
+    @overload
+    def put(
+        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: float = 0.0, unique: str | None = None
+    ) -> None: ...
+    def put(
+        self,
+        value: V,
+        t: Transaction[Any, Any] | None = None,
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        unique: str | None = None,
+        timeout: float | None = None,
+    ) -> Coroutine[Any, Any, int] | None:
+        """Add a job: `await jobs.put(value)`, or `jobs.put(value, t)` with a transaction. See
+        `replidict.Queue.put`."""
+        if t is not None:
+            self._put_with(t, value, priority, delay, unique, timeout)
+            return None
+        warn_if_in_body(self._core.node, "put")
+        return self._put_now(value, priority, delay, unique, timeout)
+
+    async def _put_now(self, value: V, priority: int, delay: float, unique: str | None, timeout: float | None) -> int:
+        return await self._driver.run(self._put, value, priority, delay, unique, timeout)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[V]]:
-        """Take the first free job: `job = await jobs.get()`, or `async with jobs.get() as job`.
+        """Take the first free job: `job = await jobs.get()`, `async with jobs.get() as job`, or in a task.
 
         If the call is cancelled after it has taken a job, the job is given back, as it is when an `async with` block
         raises an error. See `replidict.Queue.get` for arguments and errors.
@@ -138,3 +197,15 @@ class Queue(BaseQueue[V]):
 
     async def _get(self, block: bool, timeout: float | None) -> Job[V]:
         return Job(self._driver, await self._driver.run(self._take, block, timeout))
+
+    async def retry(self, number: int, *, timeout: float | None = None) -> bool:
+        """Make a failed job wait for a worker again. See `replidict.Queue.retry`."""
+        return await self._driver.run(self._change, cmd.RetryJob, number, timeout)
+
+    async def cancel(self, number: int, *, timeout: float | None = None) -> bool:
+        """Remove a job, whatever its state. See `replidict.Queue.cancel`."""
+        return await self._driver.run(self._change, cmd.CancelJob, number, timeout)
+
+    async def destroy(self, *, timeout: float | None = None) -> None:
+        """Remove all jobs, and the queue's counter. See `replidict.Queue.destroy`."""
+        await self._driver.run(self._destroy, timeout)

@@ -3,28 +3,81 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from queue import Empty
-from typing import Any, Generic, Self
+from typing import Any, Generic, NamedTuple, Self, overload
 
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
-from replidict.api.locks import Held, acquire, check_flag, withdraw
-from replidict.api.streams import adopting, entries_of
-from replidict.api.transaction import Transaction, TransactionState
-from replidict.errors import LeaseLost, LockLost, NotCommitted, brief
+from replidict.api.locks import Held, acquire, check_flag, release, withdraw
+from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
+from replidict.errors import LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
-from replidict.node.arguments import seconds_of, text_of, ttl_of
+from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
+from replidict.node.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.node.calls import Prepared, rounded, why_unanswered
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.locks import JobRequest, JobSpec
+from replidict.node.queues import adopting, change_job, counts_of, destroy, jobs_of
 from replidict.node.waiting import Steps, Waiter
 
-PRIORITY_MAX = 2**31
-"""Priorities are strictly between `-PRIORITY_MAX` and `PRIORITY_MAX`."""
+
+class JobCounts(NamedTuple):
+    """How many jobs of a queue are in each state. Returned by `Queue.counts`.
+
+    Attributes:
+        waiting: Jobs that the next worker can take.
+        delayed: Jobs that wait for the end of their delay, or of the backoff before a retry.
+        running: Jobs that a worker has.
+        failed: Jobs that stay in the queue until they are retried or cancelled.
+    """
+
+    waiting: int
+    delayed: int
+    running: int
+    failed: int
+
+
+class JobInfo(NamedTuple, Generic[V]):
+    """A job in a queue. Returned by `Queue.scan`.
+
+    Attributes:
+        number: The number of the job.
+        value: The value that was passed to `put`.
+        state: "waiting", "delayed", "running" or "failed".
+        attempts: How many times the job has been taken.
+        priority: The priority that was passed to `put`.
+        unique: The name that was passed to `put`, or None.
+        error: Why the last attempt did not succeed, or None: the class and message of an exception, the reason given
+            to `Job.fail`, or that the worker died or ran out of time.
+    """
+
+    number: int
+    value: V
+    state: JobState
+    attempts: int
+    priority: int
+    unique: str | None
+    error: str | None
+
 
 # -- jobs -------------------------------------------------------------------------------------------------------------
 
-FINISHED, GIVEN_BACK, LOST = "finished", "given back", "lost to another worker"
+FINISHED, GIVEN_BACK, FAILED, LOST = "finished", "given back", "marked as failed", "lost to another worker"
+
+NOT_COMMITTED = "the transaction that was to finish the job did not commit"
+
+
+def error_text(reason: str | BaseException) -> str:
+    """Return the text that is stored as a job's error."""
+    if isinstance(reason, BaseException):
+        try:
+            message = str(reason)
+        except Exception:  # noqa: BLE001 -- the job must be given back, whatever the program's exception does
+            message = ""
+        reason = f"{type(reason).__name__}: {message}" if message else type(reason).__name__
+    text = reason[: ERROR_MAX + 1].encode(errors="backslashreplace").decode()
+    return text if len(text) <= ERROR_MAX else text[: ERROR_MAX - 3] + "..."
 
 
 class BaseJob(Unpicklable, Generic[V]):
@@ -40,15 +93,16 @@ class BaseJob(Unpicklable, Generic[V]):
         self._request, self._job = request, request.job
         request.seen = True
         self._ended = ""
-        """How the job has ended: `FINISHED`, `GIVEN_BACK` or `LOST`, or an empty str if that is not known yet."""
+        """How the job has ended: `FINISHED`, `GIVEN_BACK`, `FAILED` or `LOST`, or an empty str if not known yet."""
         self._sent = ""
-        """`FINISHED` or `GIVEN_BACK` if such a command was sent and its outcome is unknown, otherwise an empty str. If
-        both were sent, `GIVEN_BACK` takes precedence, so that `done` never falsely reports success."""
+        """`FINISHED`, `GIVEN_BACK` or `FAILED` if such a command was sent and its outcome is unknown, otherwise an
+        empty str. `FINISHED` never replaces the others, so that `done` never falsely reports success."""
         self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
             self._value: V = core.codec.decode(self._job.key, self._job.item.value)
-        except BaseException:
+        except BaseException as error:
+            self._note_failure(error)
             withdraw(held)
             raise
 
@@ -69,7 +123,7 @@ class BaseJob(Unpicklable, Generic[V]):
 
     @property
     def lost(self) -> threading.Event:
-        """An event that is set once another worker may have been given the job."""
+        """An event that is set once the job was cancelled or ran out of time, or another worker may have it."""
         return self._held.lost
 
     @property
@@ -81,16 +135,31 @@ class BaseJob(Unpicklable, Generic[V]):
         return not self._request.finishing or self._request.number in held
 
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
-        if not isinstance(t, Transaction):
-            raise TypeError(f"{brief(t)} is not a transaction: use `with d.transaction() as t: ... job.done(t)`")
+        state = state_of(t, self._core.node, "done(t)")
         self._check()
-        state = t._state
-        state.finish_job(self._core.node, cmd.FinishJob(self._job.item.key, self._request.number))
+        state.jobs.append(cmd.FinishJob(self._job.item.key, self._request.number))
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
 
-    def _leave(self, failed: bool) -> bool:
-        """Called at the end of the `with` block. If the block has raised an error, `failed` is True, and the job is
-        given back. Returns whether the caller must now remove the job.
+    def _note_failure(self, reason: str | BaseException) -> None:
+        """Have the reason stored with the job when it is given back, unless a member's release is too old for that."""
+        if self._core.node.machine.level >= cmd.EndAttempt.level:
+            self._request.failure = error_text(reason)
+
+    def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
+        """Give the job back after its `with` block has raised an error. Waits for the cluster, so that the caller's
+        next read shows the job's new state, unless the caller is being interrupted or has just waited in vain."""
+        try:
+            if self._open and isinstance(error, Exception) and not isinstance(error, NotCommitted | OutcomeUnknown):
+                self._note_failure(error)
+                self._ended = GIVEN_BACK
+                with suppress(ReplidictError):  # the block's own error is the one to raise
+                    yield from release(waiter, self._held, self._core.timeout)
+        finally:
+            self._leave(error)
+
+    def _leave(self, error: BaseException | None) -> bool:
+        """Called at the end of the `with` block. If the block has raised an `error`, the job is given back. Returns
+        whether the caller must now remove the job.
 
         If `done(t)` was called, the caller must not remove the job. The transaction `t` decides the outcome:
 
@@ -98,14 +167,16 @@ class BaseJob(Unpicklable, Generic[V]):
         - If `t` has failed, this method gives the job back.
         - If `t` is still open, this method is called again when `t` has committed or failed.
         """
-        if self._sent == GIVEN_BACK and self._transaction is None:
-            failed = True  # `give_back` was called, so don't remove the job, whatever that call's outcome
         t = self._transaction
+        # After a call of `give_back` or `fail`, don't remove the job, whatever that call's outcome.
+        failed = error is not None or (t is None and self._sent in (GIVEN_BACK, FAILED))
         if t is not None and not t.over and not failed:
-            t.afterwards.append(lambda: self._leave(failed=False))
+            t.afterwards.append(lambda: self._leave(None))
         elif failed or (t is not None and self._open):
             if self._open:
                 self._ended = GIVEN_BACK
+                if error is not None or t is not None:
+                    self._note_failure(NOT_COMMITTED if error is None else error)
             withdraw(self._held)
         return not failed and not self._ended and t is None
 
@@ -119,24 +190,30 @@ class BaseJob(Unpicklable, Generic[V]):
     def _finish(self, waiter: Waiter) -> Steps[None]:
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
 
-    def _give_back(self, waiter: Waiter, delay: float) -> Steps[None]:
-        rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
-        return self._end(waiter, cmd.GiveBackJob(self._request.number, rest_ms), GIVEN_BACK)
+    def _give_back(self, waiter: Waiter, delay: float, count: bool) -> Steps[None]:
+        number, rest_ms = self._request.number, milliseconds(seconds_of(delay, "delay")) if delay else 0
+        operation = cmd.GiveBackJob(number, rest_ms) if count else cmd.EndAttempt(number, rest_ms, count=False)
+        return self._end(waiter, operation, GIVEN_BACK)
+
+    def _fail(self, waiter: Waiter, reason: str | BaseException) -> Steps[None]:
+        if not isinstance(reason, str | BaseException):
+            raise TypeError(f"reason={brief(reason)}: must be a str or an exception")
+        return self._end(waiter, cmd.EndAttempt(self._request.number, 0, error_text(reason), fail=True), FAILED)
 
     def _end(self, waiter: Waiter, operation: cmd.Operation, how: str) -> Steps[None]:
-        """Finish the job or give it back, unless that has already been done. `how` is `FINISHED` or `GIVEN_BACK`.
+        """End the job, unless that has already been done. `how` is `FINISHED`, `GIVEN_BACK` or `FAILED`.
 
-        Raises `LeaseLost` if the job was lost, or on an attempt to finish a job that was given back, or vice versa.
+        Raises `LeaseLost` if the job was lost, or has been ended in another way.
         """
         if self._ended or not (self._open or self.lost.is_set()):
             self._check_ended(how)
             return
         self._check()
         node, request, sent = self._core.node, self._request, self._sent
-        self._sent = sent if sent == GIVEN_BACK else how
+        self._sent = sent if sent in (GIVEN_BACK, FAILED) else how
         request.finishing = True  # keeps the node from reporting the job as lost when it ends
         try:
-            result = yield from waiter.write(Prepared(operation, 64), self._core.timeout)
+            result = yield from waiter.write(Prepared(operation, ERROR_MAX if how == FAILED else 64), self._core.timeout)
         except LeaseLost:
             result = None
         except NotCommitted:
@@ -144,7 +221,7 @@ class BaseJob(Unpicklable, Generic[V]):
             raise
         if isinstance(result, bool):
             self._ended = how
-        elif sent and request.lease.id in node.machine.coordination.leases.open:
+        elif sent and request.lease.id in node.machine.coordination.leases.open and not self._taken_away:
             self._ended = sent  # an earlier command with an unknown outcome was applied after all
         else:
             self._ended = LOST
@@ -152,7 +229,14 @@ class BaseJob(Unpicklable, Generic[V]):
         if self._ended != how:
             self._check_ended(how)
 
+    @property
+    def _taken_away(self) -> str | None:
+        """Why the cluster has taken the job from this worker although its lease was open, or None if it has not."""
+        return self._core.node.machine.coordination.queues.taken_away.get(self._request.number)
+
     def _check_ended(self, how: str) -> None:
+        if self._ended in ("", LOST) and (why := self._taken_away):
+            raise LeaseLost(f"job {self.number} no longer belongs to this worker: {why}") from None
         ended = self._ended or self._sent
         if ended != how:
             loss = self._core.node.leases.recent_loss() if ended == LOST else ""
@@ -168,8 +252,8 @@ class Job(BaseJob[V]):
 
     At the end of its `with` block, the job is removed. If the block raises an error, or the process dies, the job is
     given back and can be taken again. The first retry is immediate. Later retries back off for 1, 2, 4, ... up to 60
-    seconds, so a job that keeps failing does not block the queue. While the job is in progress, the node's own thread
-    renews the worker's lease.
+    seconds, so a job that keeps failing does not block the queue. After the queue's `max_attempts`, the job has failed.
+    While the job is in progress, the node's own thread renews the worker's lease.
 
     Attributes:
         number: The number that `put` returned.
@@ -197,8 +281,8 @@ class Job(BaseJob[V]):
             t: A transaction from `ReplicatedDict.transaction` or `transact`, or None to remove the job now.
 
         Raises:
-            LeaseLost: The job was lost, and another worker may have it. With a transaction, this can also be raised
-                at the end of the transaction. In that case, nothing is written.
+            LeaseLost: The job was cancelled, ran out of time or was lost, and another worker may have it. With a
+                transaction, this can also be raised at the end of the transaction. In that case, nothing is written.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`. After `NotCommitted`,
                 this worker still has the job. After `OutcomeUnknown`, it is safe to retry the call.
 
@@ -217,27 +301,51 @@ class Job(BaseJob[V]):
         else:
             self._finish_with(t)
 
-    def give_back(self, delay: float = 0.0) -> None:
+    def give_back(self, delay: float = 0.0, count: bool = True) -> None:
         """Give the job back, so that any worker can take it.
 
         Args:
             delay: Seconds before the job can be taken again.
+            count: Whether this attempt counts. If it does, and it was the last one, the job has failed. Pass False for
+                a graceful shutdown.
 
         Raises:
             ValueError: `delay` is not a number of seconds.
             LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
         """
-        self._core.run(self._give_back, delay)
+        self._core.run(self._give_back, delay, count)
+
+    def fail(self, reason: str | BaseException) -> None:
+        """Mark the job as failed, without further attempts. It stays in the queue until it is retried or cancelled.
+
+        Args:
+            reason: The text that becomes the job's `error`, or an exception. It is cut off after 2,000 characters.
+
+        Raises:
+            LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `done`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.put("nobody@")
+            1
+            >>> with jobs.get() as job:
+            ...     job.fail("not an address")
+            >>> jobs.scan("failed")[0].error
+            'not an address'
+        """
+        self._core.run(self._fail, reason)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        if self._leave(kind is not None):
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None:
+            self._core.run(self._report, error)
+        elif self._leave(None):
             try:
                 self.done()
-            except BaseException:
-                self._leave(failed=True)  # otherwise the job would stay with this worker
+            except BaseException as failure:
+                self._leave(failure)  # otherwise the job would stay with this worker
                 raise
 
 
@@ -249,36 +357,119 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     _instead = "open the directory there with share=True, and call queue() there"
 
-    def __init__(self, d: HasCore[V], prefix: str, ttl: float) -> None:
+    def __init__(self, d: HasCore[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None) -> None:
         """Raises `ValueError` for invalid arguments."""
         core = d._core
         self._core, self._prefix = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1))
-        self._spec = JobSpec(self._prefix, ttl_of(ttl))
+        attempts = "a positive number of attempts, or None for no limit"
+        if max_attempts is not None and not number_of(max_attempts, "max_attempts", attempts):
+            raise ValueError(f"max_attempts=0: must be {attempts}")
+        if time_limit is not None and not seconds_of(time_limit, "time_limit"):
+            raise ValueError("time_limit=0: must be a positive number of seconds, or None for no limit")
+        limit_ms = 0 if time_limit is None else milliseconds(time_limit)
+        self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms)
 
     def __len__(self) -> int:
-        """Return how many jobs the queue has according to this node's copy, including jobs in progress."""
+        """Return how many jobs are waiting, delayed or running, according to this node's copy."""
         node = self._core.node
         node.await_copy()
         queues = node.machine.coordination.queues
-        return queues.count(self._prefix) if self._prefix in queues.series else len(entries_of(node, self._prefix))
+        return queues.count(self._prefix) if self._prefix in queues.series else self.counts().waiting
 
     def __bool__(self) -> bool:
         """A queue is always true, even if it is empty."""
         return True
 
-    def _put(self, waiter: Waiter, value: V, priority: int, delay: float, timeout: float | None) -> Steps[int]:
-        seconds = self._core.seconds(timeout)
+    def counts(self) -> JobCounts:
+        """Return how many jobs are in each state, according to this node's copy. This does not scan the jobs.
+
+        Raises:
+            ReplidictError: This prefix is used by a stream.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.put("welcome"), jobs.put("reminder", delay=3600)
+            (1, 2)
+            >>> jobs.counts()
+            JobCounts(waiting=1, delayed=1, running=0, failed=0)
+        """
+        self._core.node.await_copy()
+        return JobCounts(*counts_of(self._core.node, self._prefix))
+
+    def scan(self, state: JobState | None = None, *, after: int = 0, limit: int | None = None) -> list[JobInfo[V]]:
+        """Return jobs from this node's copy, sorted by number, without taking them.
+
+        Args:
+            state: "waiting", "delayed", "running" or "failed", or None for all jobs.
+            after: Return only jobs with a higher number.
+            limit: The maximum number of jobs, or None for all.
+
+        Raises:
+            ValueError: An argument is invalid.
+            ReplidictError: This prefix is used by a stream.
+            DecodingError: This machine can't decode a value.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.put("welcome")
+            1
+            >>> [(job.number, job.value, job.state) for job in jobs.scan()]
+            [(1, 'welcome', 'waiting')]
+        """
+        after = number_of(after, "after", "the number of a job, or 0")
+        if limit is not None:
+            limit = number_of(limit, "limit", "a number of jobs, or None for all")
+        node, decode = self._core.node, self._core.codec.decode
+        node.await_copy()
+        found = []
+        for job, item in jobs_of(node, self._prefix, state, after, limit):
+            value = decode(key_of(self._prefix, job.number), item.value)
+            found.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
+        return found
+
+    def _putting(self, value: V, priority: int, delay: float, unique: str | None) -> cmd.PutJob:
+        """Validate the arguments of `put`, and return its operation."""
         if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
             raise ValueError(
                 f"priority={brief(priority)}: must be an int between -2**31 and 2**31, where the lowest comes first"
             )
         rest_ms = milliseconds(seconds_of(delay, "delay")) if delay else 0
         data = self._core.codec.encode(value)
+        if unique is None:
+            return cmd.PutJob(self._prefix, data, int(priority), rest_ms)
+        return cmd.PutUniqueJob(self._prefix, data, int(priority), rest_ms, text_of(unique, "unique", 1))
+
+    def _put(
+        self, waiter: Waiter, value: V, priority: int, delay: float, unique: str | None, timeout: float | None
+    ) -> Steps[int]:
+        seconds, put = self._core.seconds(timeout), self._putting(value, priority, delay, unique)
         yield from adopting(waiter, self._prefix, True, seconds)
-        put = Prepared(cmd.PutJob(self._prefix, data, int(priority), rest_ms), len(data) + 64)
-        number = yield from waiter.write(put, seconds)
+        number = yield from waiter.write(Prepared(put, len(put.value) + len(unique or "") + 64), seconds)
         assert isinstance(number, int)
         return number
+
+    def _put_with(
+        self,
+        t: Transaction[Any, Any],
+        value: V,
+        priority: int,
+        delay: float,
+        unique: str | None,
+        timeout: float | None,
+    ) -> None:
+        state = state_of(t, self._core.node, "put(value, t)", timeout)
+        state.entries.append(self._putting(value, priority, delay, unique))
+
+    def _change(
+        self, waiter: Waiter, kind: type[cmd.RetryJob | cmd.CancelJob], number: int, timeout: float | None
+    ) -> Steps[bool]:
+        operation = kind(self._prefix, number_of(number, "number", "the number of a job"))
+        return change_job(waiter, operation, self._core.seconds(timeout))
+
+    def _destroy(self, waiter: Waiter, timeout: float | None) -> Steps[None]:
+        return destroy(waiter, self._prefix, True, self._core.seconds(timeout))
 
     def _take(self, waiter: Waiter, block: bool, timeout: float | None) -> Steps[Held]:
         core = self._core
@@ -302,21 +493,49 @@ class Queue(BaseQueue[V]):
     16 digits. Created by `ReplicatedDict.queue`.
     """
 
-    def put(self, value: V, *, priority: int = 0, delay: float = 0.0, timeout: float | None = None) -> int:
+    @overload
+    def put(
+        self,
+        value: V,
+        t: None = None,
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        unique: str | None = None,
+        timeout: float | None = None,
+    ) -> int: ...
+    @overload
+    def put(
+        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: float = 0.0, unique: str | None = None
+    ) -> None: ...
+    def put(
+        self,
+        value: V,
+        t: Transaction[Any, Any] | None = None,
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        unique: str | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
         """Add a job. If workers are waiting, the one that has waited longest gets it.
 
         Args:
             value: The value that the worker gets.
+            t: A transaction, or None to add the job now. The job is added if and only if the transaction commits.
             priority: Jobs with lower numbers are taken first, as in `queue.PriorityQueue`. Among jobs of equal
                 priority, the oldest is taken first.
             delay: Seconds before the job can be taken.
+            unique: A name for the job. If a job with this name is waiting, delayed or running, nothing is added, and
+                the number of that job is returned.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
         Returns:
-            The number of the job: 1 for the first one, 2 for the next.
+            The number of the job: 1 for the first one, 2 for the next. With a transaction, None, because the number is
+            not known yet.
 
         Raises:
-            ValueError: `priority` or `delay` is invalid.
+            ValueError: `priority`, `delay` or `unique` is invalid.
             ReplidictError: This prefix is already used by a stream.
             NotCommitted, OutcomeUnknown, EncodingError, ClosedError, StorageError: As for `ReplicatedDict.set`.
 
@@ -328,7 +547,11 @@ class Queue(BaseQueue[V]):
             ...     print(job.value)
             new password
         """
-        return self._core.run(self._put, value, priority, delay, timeout)
+        if t is not None:
+            self._put_with(t, value, priority, delay, unique, timeout)
+            return None
+        warn_if_in_body(self._core.node, "put")
+        return self._core.run(self._put, value, priority, delay, unique, timeout)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
         """Take the next available job, or wait for one if there is none.
@@ -355,6 +578,68 @@ class Queue(BaseQueue[V]):
             _queue.Empty
         """
         return Job(self._core, self._core.run(self._take, block, timeout))
+
+    def retry(self, number: int, *, timeout: float | None = None) -> bool:
+        """Make a failed job wait for a worker again. Its attempts start over.
+
+        Args:
+            number: The number of the job.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the queue had a failed job with this number.
+
+        Raises:
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> number = jobs.put("welcome")
+            >>> jobs.get().fail("the server is down")
+            >>> jobs.retry(number), jobs.retry(number)
+            (True, False)
+        """
+        return self._core.run(self._change, cmd.RetryJob, number, timeout)
+
+    def cancel(self, number: int, *, timeout: float | None = None) -> bool:
+        """Remove a job, whatever its state. If a worker has the job, `job.lost` is set, and `done` raises `LeaseLost`.
+
+        Args:
+            number: The number of the job.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            Whether the queue had a job with this number.
+
+        Raises:
+            NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `ReplicatedDict.set`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.cancel(jobs.put("reminder", delay=3600)), len(jobs)
+            (True, 0)
+        """
+        return self._core.run(self._change, cmd.CancelJob, number, timeout)
+
+    def destroy(self, *, timeout: float | None = None) -> None:
+        """Remove all jobs, whatever their state, and the queue's counter. Numbers then start at 1 again.
+
+        A long queue is removed in several commands, so that other writes don't have to wait. If the call fails, some
+        jobs may be left: call it again. The next `put` or `get` creates a new queue.
+
+        Args:
+            timeout: Seconds to wait for a majority for each command, or None for the dict's timeout.
+
+        Raises:
+            ReplidictError: This prefix is used by a stream.
+            NotCommitted, OutcomeUnknown, ReadTimeout, ClosedError, StorageError: As for `ReplicatedDict.set` and `get`.
+
+        Example:
+            >>> jobs = d.queue("mails/")
+            >>> jobs.put("welcome"), jobs.destroy(), jobs.put("again")
+            (1, None, 1)
+        """
+        self._core.run(self._destroy, timeout)
 
 
 def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple
+from typing import Any, Generic, NamedTuple, overload
 
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
+from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader
-from replidict.errors import HistoryLost, NotCommitted, OutcomeUnknown, brief
+from replidict.errors import HistoryLost, brief
 from replidict.machine import commands as cmd
-from replidict.machine.outcomes import Item
-from replidict.machine.queues import key_of, number_in
+from replidict.machine.queues import key_of
 from replidict.node.arguments import number_of, text_of
-from replidict.node.calls import Prepared, why_unanswered
-from replidict.node.key_ranges import pairs_in_order
-from replidict.node.local_node import LocalNode
+from replidict.node.calls import Prepared
+from replidict.node.queues import adopting, destroy, entries_of, last_of
 from replidict.node.waiting import Steps, ThreadWaiter, Waiter
 from replidict.node.watch_history import Interest
 
@@ -31,23 +30,6 @@ class Entry(NamedTuple, Generic[V]):
     value: V
 
 
-def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
-    """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
-    become part of it. Does nothing if the prefix already has a stream or queue."""
-    node = waiter.node
-    if not node.is_readable:
-        yield from waiter.until_loaded(node.timeout)
-    if prefix in node.machine.coordination.queues.series:
-        return
-    yield from waiter.until_readable(node.timeout)
-    revision, found = pairs_in_order(node.machine, prefix, None, 1)
-    adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16)
-    try:
-        yield from waiter.write(adopt, seconds)
-    except OutcomeUnknown:
-        raise NotCommitted(f"nothing was done, because {why_unanswered(node, seconds)}") from None
-
-
 # -- reading ----------------------------------------------------------------------------------------------------------
 #
 # Reads entries from this node's copy, for threads and coroutines. Nothing here blocks.
@@ -59,6 +41,7 @@ def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[N
 #    stream's highest number. It must then look up the key again, because the entry may have been appended since the
 #    first lookup.
 # 2. `entries_of` searches the sorted keys instead, because the numbers may have gaps, for instance after a restore.
+# 3. The numbers of a destroyed stream start at 1 again. A reader must not take the new entries for the old stream's.
 
 
 class EntryReader(Reader[Entry[V]], Generic[V]):
@@ -72,6 +55,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         core.await_loaded()
         super().__init__(core, wake)
         self.prefix = prefix
+        self._series = self._node.machine.coordination.queues.series.get(prefix)  # as last seen (rule 3)
         self.position = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
         if after:
             self._check_if_ahead(after, lambda: last_of(self._node, prefix))
@@ -114,10 +98,24 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             except HistoryLost:
                 pass  # the history has already dropped changes after `newest`: try again
 
+    def _check_not_destroyed(self) -> None:
+        """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
+        seen, series = self._series, self._node.machine.coordination.queues.series.get(self.prefix)
+        if seen is not None and (self.position or seen.last):
+            if series is None or series.last < seen.last or seen.since not in (0, series.since):
+                raise HistoryLost(
+                    f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
+                    "follow(after=0)",
+                    self._oldest(),
+                    last_of(self._node, self.prefix),
+                )
+        self._series = series
+
     def _next(self) -> Entry[V] | None:
         number = self.position + 1
         key = key_of(self.prefix, number)
         item = self._node.machine.find(key)
+        self._check_not_destroyed()
         if item is None:
             last = last_of(self._node, self.prefix)  # slow if the entries were imported and are not a stream yet
             item = self._node.machine.find(key)  # rule 1
@@ -144,26 +142,6 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             oldest,
             last,
         )
-
-
-def entries_of(node: LocalNode, prefix: str, after: int = 0, limit: int | None = None) -> list[tuple[int, str, Item]]:
-    """Return the number, key and item of each entry whose number is greater than `after`, in order."""
-    found: list[tuple[int, str, Item]] = []
-    last = key_of(prefix, after)
-    while limit is None or len(found) < limit:
-        page = pairs_in_order(node.machine, prefix, last, None if limit is None else limit - len(found))[1]
-        found += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
-        if limit is None or not page:
-            break
-        last = page[-1][0]
-    return found
-
-
-def last_of(node: LocalNode, prefix: str) -> int:
-    """Return the number of the newest entry, or 0 if there is none. Imported entries count even before `adopting` has
-    turned them into a stream."""
-    series = node.machine.coordination.queues.series.get(prefix)
-    return max((number for number, _, _ in entries_of(node, prefix)), default=0) if series is None else series.last
 
 
 # -- streams ----------------------------------------------------------------------------------------------------------
@@ -235,6 +213,13 @@ class BaseStream(Unpicklable, Generic[V]):
         assert isinstance(number, int)
         return number
 
+    def _append_with(self, t: Transaction[Any, Any], value: V, timeout: float | None) -> None:
+        state = state_of(t, self._core.node, "append(value, t)", timeout)
+        state.entries.append(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep))
+
+    def _destroy(self, waiter: Waiter, timeout: float | None) -> Steps[None]:
+        return destroy(waiter, self._prefix, False, self._core.seconds(timeout))
+
     def __repr__(self) -> str:
         kept = "" if self._keep is None else f", keep={self._keep}"
         return f"<{type(self).__name__} {self._prefix!r}{kept}>"
@@ -244,19 +229,24 @@ class Stream(BaseStream[V]):
     """A history of values, numbered 1, 2, 3 and so on, which any process of the cluster can follow.
 
     Each entry is stored under an ordinary key: the prefix, followed by the entry's number in 16 digits. The number of a
-    removed entry is never used again. The numbers have no gaps, unless a backup was restored, the cluster was
-    recovered, or a program has set such a key directly. Created by `ReplicatedDict.stream`.
+    removed entry is not used again until the stream is destroyed. The numbers have no gaps, unless a backup was
+    restored, the cluster was recovered, or a program has set such a key directly. Created by `ReplicatedDict.stream`.
     """
 
-    def append(self, value: V, *, timeout: float | None = None) -> int:
+    @overload
+    def append(self, value: V, t: None = None, *, timeout: float | None = None) -> int: ...
+    @overload
+    def append(self, value: V, t: Transaction[Any, Any]) -> None: ...
+    def append(self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: float | None = None) -> int | None:
         """Append a value. If the stream then has more than `keep` entries, the oldest ones are removed.
 
         Args:
             value: The value.
+            t: A transaction, or None to append now. The value is appended if and only if the transaction commits.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
         Returns:
-            The number of the new entry.
+            The number of the new entry. With a transaction, None, because the number is not known yet.
 
         Raises:
             ReplidictError: This prefix is already used by a queue.
@@ -269,7 +259,31 @@ class Stream(BaseStream[V]):
             >>> audit.last, len(audit), list(d)
             (3, 2, ['audit/0000000000000002', 'audit/0000000000000003'])
         """
+        if t is not None:
+            self._append_with(t, value, timeout)
+            return None
+        warn_if_in_body(self._core.node, "append")
         return self._core.run(self._append, value, timeout)
+
+    def destroy(self, *, timeout: float | None = None) -> None:
+        """Remove all entries, and the stream's counter. Numbers then start at 1 again.
+
+        A long stream is removed in several commands, so that other writes don't have to wait. If the call fails, some
+        entries may be left: call it again. Open followers get `HistoryLost`.
+
+        Args:
+            timeout: Seconds to wait for a majority for each command, or None for the dict's timeout.
+
+        Raises:
+            ReplidictError: This prefix is used by a queue.
+            NotCommitted, OutcomeUnknown, ReadTimeout, ClosedError, StorageError: As for `ReplicatedDict.set` and `get`.
+
+        Example:
+            >>> audit = d.stream("audit/")
+            >>> audit.append("created"), audit.destroy(), audit.append("again")
+            (1, None, 1)
+        """
+        self._core.run(self._destroy, timeout)
 
     def follow(self, after: int | None = None) -> Following[V]:
         """Return an iterator that yields each entry once, in order, and waits for new ones.

@@ -54,14 +54,18 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.AdoptEntries: "adopt the entries under {prefix}",
     cmd.Append: "append to {prefix} {value}",
     cmd.BreakLock: "break_lock {name} of token {token}",
+    cmd.CancelJob: "cancel job {number} of {prefix}",
     cmd.Clear: "clear",
     cmd.CompareAndSet: "compare_and_set {key} from {expected} = {value}",
     cmd.Delete: "delete {key}",
     cmd.DeletePrefix: "clear {prefix}",
+    cmd.DestroyEntries: "destroy entries under {prefix}",
+    cmd.EndAttempt: "end the attempt of request {request}",
     cmd.EndLeases: "end leases {leases}",
     cmd.Expire: "expire {key} in {ttl_ms}",
     cmd.FinishJob: "finish the job {key} of request {request}",
     cmd.GiveBackJob: "give back the job of request {request}",
+    cmd.ImportJob: "import job {number} of {prefix}",
     cmd.Increment: "increment {key} by {by}",
     cmd.IncrementExpiring: "increment {key} by {by}, for {ttl_ms} if new",
     cmd.OpenLease: "lease {lease} for {ttl_ms}",
@@ -69,14 +73,18 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.PopItem: "popitem",
     cmd.Put: "set {key} = {value}",
     cmd.PutJob: "put into {prefix} {value}",
+    cmd.PutUniqueJob: "put into {prefix} {value} as {unique}",
     cmd.ReleaseLock: "release {name} of request {request}",
     cmd.Remove: "pop {key} if at revision {revision}",
     cmd.RenewLeases: "renew leases {leases}",
     cmd.Replace: "replace {key} = {value} if at revision {revision}",
+    cmd.RetryJob: "retry job {number} of {prefix}",
     cmd.Rewrite: "rewrite {key} = {value}",
     cmd.SetDefault: "setdefault {key} = {value}",
+    cmd.StartJob: "start the job of request {request}",
     cmd.Take: "pop {key}",
     cmd.TakeJob: "take a job of {prefix} for request {request}",
+    cmd.TakeLimitedJob: "take a job of {prefix} with limits for request {request}",
 }
 """A format string for each operation. The placeholders are the operation's fields."""
 
@@ -115,6 +123,8 @@ def _operation(operation: cmd.Operation | cmd.Write) -> str:
         case cmd.Expiring(operation=inner, ttl_ms=ttl_ms, lease=lease):
             for_how_long = "" if ttl_ms is None else f" for {_field('ttl_ms', ttl_ms)}"
             return _operation(inner) + for_how_long + ("" if lease is None else f" with lease {lease}")
+        case cmd.Enqueue(operation=entry):
+            return _operation(entry)
         case cmd.Fenced(name=name, token=token, operation=inner):
             return f"{_operation(inner)} if {literal(name)} is held with token {token}"
         case cmd.Transact(checks=checks, writes=writes, whole=whole):

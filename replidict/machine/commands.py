@@ -27,6 +27,10 @@ class _Operation(msgspec.Struct, frozen=True, array_like=True):
     level: ClassVar[int]
     """The feature level that the cluster must have reached before this operation is proposed."""
 
+    def needed_level(self) -> int:
+        """Return the highest `level` of this operation and of the operations that it contains."""
+        return self.level
+
     def needs_time(self) -> bool:
         """Whether the effect depends on the clock, so that the leader must append a `Tick` first."""
         return False
@@ -253,6 +257,14 @@ class PutJob(_Operation, frozen=True, tag=45):
         return (self.value,)
 
 
+class PutUniqueJob(PutJob, frozen=True, tag=50):
+    """A `PutJob` that adds nothing if the queue has a job with the name `unique` that has not failed. It then returns
+    the number of that job."""
+
+    level: ClassVar[int] = 4
+    unique: str
+
+
 class TakeJob(_Operation, frozen=True, tag=46):
     """Request the first free job of a queue. `request` is a random id chosen by the requesting process. Unlike
     `Acquire`, this does not renew the lease, so that taking a job needs no `Tick`.
@@ -268,6 +280,36 @@ class TakeJob(_Operation, frozen=True, tag=46):
     wait: bool
 
 
+class TakeLimitedJob(TakeJob, frozen=True, tag=51):
+    """A `TakeJob` of a worker with limits, as in `StartJob`. If the request has to wait, the job that it gets later is
+    only reserved, and the worker must send `StartJob`."""
+
+    level: ClassVar[int] = 4
+    max_attempts: int
+    limit_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.limit_ms > 0
+
+
+class StartJob(_Operation, frozen=True, tag=52):
+    """Begin the attempt at the job that is reserved for this request. Returns whether there is such a job.
+
+    The attempt ends after `limit_ms` milliseconds at the latest. If it does not succeed, and the job has had
+    `max_attempts` attempts, the job has failed. For both, 0 means no limit.
+    """
+
+    level: ClassVar[int] = 4
+    request: int
+    max_attempts: int
+    limit_ms: int
+
+    @override
+    def needs_time(self) -> bool:
+        return self.limit_ms > 0
+
+
 class GiveBackJob(_Operation, frozen=True, tag=47):
     """Give a job back to its queue, or stop waiting for one. The job becomes available again after `rest_ms`
     milliseconds. If `rest_ms` is None, exponential backoff is used (see also `queues.UNSEEN`). Returns True if the
@@ -280,6 +322,84 @@ class GiveBackJob(_Operation, frozen=True, tag=47):
     @override
     def needs_time(self) -> bool:
         return True
+
+
+class EndAttempt(GiveBackJob, frozen=True, tag=53):
+    """A `GiveBackJob` that also says what becomes of the job."""
+
+    level: ClassVar[int] = 4
+    error: str | None = None
+    """Why the attempt did not succeed, or None to keep the job's last error."""
+    count: bool = True
+    """Whether the attempt counts."""
+    fail: bool = False
+    """Whether the job fails, even if it has attempts left."""
+
+
+class RetryJob(_Operation, frozen=True, tag=54):
+    """Make a failed job wait again, without attempts or an error. Returns whether there was such a job."""
+
+    level: ClassVar[int] = 4
+    prefix: str
+    number: int
+
+
+class CancelJob(_Operation, frozen=True, tag=55):
+    """Remove a job, whatever its state. Returns whether there was such a job."""
+
+    level: ClassVar[int] = 4
+    prefix: str
+    number: int
+
+
+class DestroyEntries(_Operation, frozen=True, tag=56):
+    """Remove the entries with these `numbers` from a stream, or from a queue if `jobs` is True. The sender lists at
+    most `coordination.PIECE` numbers.
+
+    The last such operation has `last`: the highest number that had been used when the sender listed the entries. It
+    also removes newer entries, and then the stream or queue itself. Returns whether that is gone. If too many entries
+    are new, it is not, and the sender must list them again.
+    """
+
+    level: ClassVar[int] = 4
+    prefix: str
+    jobs: bool
+    numbers: list[int]
+    last: int | None
+
+
+class Enqueue(_Operation, frozen=True, tag=57):
+    """Add an entry to a stream or queue within a transaction, after the transaction's other writes."""
+
+    level: ClassVar[int] = 4
+    operation: Append | PutJob | PutUniqueJob
+
+    @override
+    def needs_time(self) -> bool:
+        return self.operation.needs_time()
+
+    @override
+    def stored_values(self) -> Sequence[bytes]:
+        return self.operation.stored_values()
+
+
+class ImportJob(_Operation, frozen=True, tag=58):
+    """Within a transaction, turn an entry that the transaction stores into a job with this state. Does nothing if the
+    entry already is a job."""
+
+    level: ClassVar[int] = 4
+    prefix: str
+    number: int
+    priority: int
+    rest_ms: int
+    attempts: int
+    failed: bool
+    unique: str | None
+    error: str | None
+
+    @override
+    def needs_time(self) -> bool:
+        return self.rest_ms > 0
 
 
 class FinishJob(_KeyOperation, frozen=True, tag=48):
@@ -313,6 +433,10 @@ class Transact(_Operation, frozen=True, tag=30):
     writes: list[Write]
     whole: int | None = None
     """The revision of the whole map when the transaction read it. None if the transaction depends only on `checks`."""
+
+    @override
+    def needed_level(self) -> int:
+        return max(kind.level for kind in {Transact, *map(type, self.writes)})
 
     @override
     def needs_time(self) -> bool:
@@ -351,7 +475,10 @@ class Expiring(_Operation, frozen=True, tag=11):
         return self.operation.named_keys()
 
 
-Write: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
+KeyWrite: TypeAlias = Put | Delete | Increment | Expiring | Rewrite | FinishJob
+"""The writes of a transaction that name their key."""
+
+Write: TypeAlias = KeyWrite | Enqueue | ImportJob
 """The writes that a transaction may contain."""
 
 
@@ -362,6 +489,10 @@ class Fenced(_Operation, frozen=True, tag=12):
     name: str
     token: int
     operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact
+
+    @override
+    def needed_level(self) -> int:
+        return max(self.level, self.operation.needed_level())
 
     @override
     def needs_time(self) -> bool:
@@ -493,6 +624,13 @@ Operation: TypeAlias = (
     | FinishJob
     | AdoptEntries
     | IncrementExpiring
+    | PutUniqueJob
+    | TakeLimitedJob
+    | StartJob
+    | EndAttempt
+    | RetryJob
+    | CancelJob
+    | DestroyEntries
 )
 
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None

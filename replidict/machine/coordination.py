@@ -46,7 +46,7 @@ class Piece(NamedTuple):
     requests: list[tuple[int, int]]
     """If a lease is split, those of its requests that end, each as (lease, request)."""
     jobs: list[int]
-    """The positions of the jobs whose delay is over."""
+    """The positions of the jobs whose delay or time limit is over."""
     is_last: bool
     """Whether nothing is left to end afterwards."""
 
@@ -71,10 +71,12 @@ class CoordinationState:
         self.limit = sys.maxsize
         """The size of a piece at the cluster's feature level."""
         self._budget = self.limit
+        self._has_level_4 = False
         self.load({}, {})
 
     def use_level(self, level: int) -> None:
         """Follow the rules of this feature level."""
+        self._has_level_4 = self.queues.has_level_4 = level >= 4
         self.limit = PIECE if level >= 4 else sys.maxsize
 
     @property
@@ -166,7 +168,7 @@ class CoordinationState:
             if (name := self.locks.requests_of(lease).get(request)) is not None:
                 self.locks.release(name, request)
             else:
-                self.queues.give_back(request, None)
+                self.queues.give_back(request, None, self.queues.lease_error)
 
     def begin_batch(self) -> None:
         """Allow the `EndLeases` operations of the next batch to end about one piece between them."""
@@ -203,9 +205,9 @@ class CoordinationState:
         return result
 
     def take_job(self, op: cmd.TakeJob) -> cmd.Result:
-        """Apply `TakeJob`."""
+        """Apply `TakeJob` or `TakeLimitedJob`."""
         self.leases.check_open(op.lease)
-        return self.queues.take(op.prefix, op.request, op.lease, op.wait)
+        return self.queues.take(op)
 
     def forget_keys(self, positions: Iterable[int]) -> None:
         """Forget the expiry and the jobs of keys that were removed."""
@@ -264,6 +266,7 @@ class CoordinationState:
         clock = ClusterClock()
         leases, locks = LeaseTable(clock, self.dirty), LockTable(clock, self.dirty, self.requests)
         queues = QueueTable(clock, self.dirty, self.requests)
+        queues.has_level_4 = self._has_level_4
         if "clock" in rows:
             clock.now = msgspec.msgpack.decode(rows["clock"], type=int)
         token = msgspec.msgpack.decode(rows["token"], type=int) if "token" in rows else 0

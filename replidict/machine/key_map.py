@@ -451,6 +451,8 @@ class KeyMap:
             encoded, position, previous, written = present.key, present.position, present.value, present.revision
             if not keeps and self.coordination.leases.expiring:
                 self.coordination.leases.detach(position)
+            if self.coordination.queues.held and value != previous:
+                self.coordination.queues.overwritten(position)
         change = KeyChange(position, encoded, value, self.revision, previous, "set", written)
         self._changes.rows.append(change)
         self._events.append(change)
@@ -463,6 +465,7 @@ class KeyMap:
         made: dict[Hashable, Item | None] = {}
         items, position = self.items, self.next_position
         expiring, detach = self.coordination.leases.expiring, self.coordination.leases.detach
+        held = self.coordination.queues.held
         changes = []
         for key, (encoded, value), revision in zip(keys, pairs, revisions):  # noqa: B905 -- `revisions` may be infinite
             present = made.get(key) or items.get(key)
@@ -473,6 +476,8 @@ class KeyMap:
                 encoded, at, previous, written = present.key, present.position, present.value, present.revision
                 if expiring:
                     detach(at)
+                if held and value != previous:
+                    self.coordination.queues.overwritten(at)
             made[key] = Item(encoded, value, revision, at)
             changes.append(KeyChange(at, encoded, value, revision, previous, "set", written))
         self._changes.rows += changes

@@ -2,9 +2,10 @@
 
 Rules:
 
-1. The key of an entry is the prefix followed by a 16-digit number. Numbers start at 1 and are never reused.
-2. A job exists as long as its key. It is free, held by a worker, or resting (delayed until a deadline on the
-   cluster's clock).
+1. The key of an entry is the prefix followed by a 16-digit number. Numbers start at 1, and are not reused unless the
+   stream or queue is destroyed.
+2. A job exists as long as its key. It is free ("waiting"), held by a worker ("running"), resting until a deadline on
+   the cluster's clock ("delayed"), or failed.
 3. Workers get free jobs by priority, then by number. The command that frees a job also gives it to the worker that has
    waited longest. So no job is free while a worker waits, unless the first worker's lease is overdue and is about to be
    removed.
@@ -12,18 +13,26 @@ Rules:
    back.
 5. Most jobs have no priority or delay, and were never taken. Their keys say everything about them, so they have no
    rows of their own (see `Series.since`).
+6. A worker brings its own limits, for the number of attempts and for their duration. A waiting worker may have died,
+   so a job is at first only *reserved* for a waiting worker with limits. The attempt and its time count from the
+   worker's `StartJob`. So an idle worker that dies uses up no attempt.
+7. Below feature level 4, every row must be the same as in release 0.3.0, because members compare their digests.
 """
 
 from __future__ import annotations
 
 import heapq
+from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from itertools import pairwise
-from typing import NamedTuple
+from math import inf
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
 from replidict.errors import LeaseLost
+from replidict.machine import commands as cmd
 from replidict.machine.clock import ClusterClock
 from replidict.machine.outcomes import Item
 
@@ -39,6 +48,27 @@ becomes free immediately, and no attempt is counted."""
 
 LONGEST_REST_MS = 60_000
 """The maximum backoff for a job that was given back. A program may still request a longer delay."""
+
+PRIORITY_MAX = 2**31
+"""Priorities are strictly between `-PRIORITY_MAX` and `PRIORITY_MAX`."""
+
+ERROR_MAX = 2000
+"""The maximum length of a job's error, in characters."""
+
+WORKER_DIED = "the worker died, was closed, or lost contact with the cluster"
+OUT_OF_TIME = "the worker ran out of time: the job took longer than its time_limit"
+GIVEN_BACK = "the worker gave the job back on its last attempt"
+"""The errors that the state machine itself gives to a job."""
+
+REMOVED = "it was cancelled, or its key was removed"
+OVERWRITTEN = "another value was stored under its key"
+TOO_SLOW = "it took longer than its time_limit"
+"""The reasons why a living worker loses a job."""
+
+REASONS_KEPT = 10_000
+"""The maximum size of `QueueTable.taken_away`."""
+
+JobState: TypeAlias = Literal["waiting", "delayed", "running", "failed"]
 
 _pack = msgspec.msgpack.encode
 
@@ -87,7 +117,8 @@ class Series(NamedTuple):
     """The first and last number of each range of numbers that was skipped."""
     since: int = 0
     """The position of the first job that was put into this queue, or 0. From there on, every entry is a job, whether or
-    not it has a row."""
+    not it has a row. For a stream, the position of the first entry that was appended at level 4 or later, which tells
+    it from a destroyed stream with the same prefix."""
 
     @classmethod
     def of(cls, numbers: list[int], jobs: bool) -> Series:
@@ -105,14 +136,14 @@ class Series(NamedTuple):
         last = self.last + LOST_AT_MOST
         return self._replace(last=last, gaps=(*self.gaps, (self.last + 1, last)))
 
-    def with_last(self, number: int, keep: int | None) -> tuple[Series, list[int]]:
+    def with_last(self, number: int, keep: int | None, most: float = inf) -> tuple[Series, list[int]]:
         """Return the series after appending entry `number`, and the numbers of the old entries to remove. Only the
-        newest `keep` entries are kept, or all of them if `keep` is None."""
+        newest `keep` entries are kept, or all of them if `keep` is None. No more than `most` are removed."""
         if keep is None:
             return Series(number, self.oldest, self.jobs, self.gaps, self.since), []
         oldest, gaps, beyond = self.oldest, self.gaps, list[int]()
         count = number - oldest + 1 - sum(last - first + 1 for first, last in gaps)
-        while count > keep:
+        while count > keep and len(beyond) < most:
             if gaps and oldest == gaps[0][0]:
                 oldest, gaps = gaps[0][1] + 1, gaps[1:]
             else:
@@ -134,24 +165,97 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
     number: int
     priority: int
     due: int = 0
-    """The time until which the job rests, or 0 if it is not resting."""
+    """The time until which the job rests or, if a worker has it, may run. 0 if there is no such time."""
     attempts: int = 0
     request: int = 0
     """The request that holds the job, or 0 if no worker has it."""
     lease: int = 0
     """The lease of that request, or 0 if there is none."""
+    max_attempts: int = 0
+    """The limit of the worker that has the job, or 0 if there is none."""
+    reserved: bool = False
+    """Whether the worker has yet to start the job (rule 6)."""
+    failed: bool = False
+    unique: str | None = None
+    error: str | None = None
+
+    @property
+    def state(self) -> JobState:
+        """The state of the job, as users see it."""
+        return "failed" if self.failed else "running" if self.request else "delayed" if self.due else "waiting"
+
+    def row(self) -> bytes:
+        """Return the job's row. The fields of level 4 are left out unless one of them is used (rule 7)."""
+        if self.max_attempts or self.reserved or self.failed or self.unique or self.error is not None:
+            return _pack(self)
+        return _pack(astuple(self)[:7])
 
 
-class Waiting(msgspec.Struct, array_like=True):
+decode_job = msgspec.msgpack.Decoder(JobRecord).decode
+
+
+class Waiting(msgspec.Struct, array_like=True, omit_defaults=True):
     """A request that waits for a job under `prefix`. Requests with a lower `turn` have waited longer."""
 
     prefix: str
     lease: int
     turn: int
+    limited: bool = False
+    """Whether the worker has limits (rule 6)."""
+
+
+class JobIndex(msgspec.Struct):
+    """The jobs of one queue by state and by unique name. The sets contain the numbers of the jobs."""
+
+    total: int = 0
+    delayed: set[int] = set()
+    running: set[int] = set()
+    failed: set[int] = set()
+    unique: dict[str, tuple[int, ...]] = {}
+    """The numbers of the jobs with each name, except failed ones. There are several only after a retry or an import."""
+
+    def counts(self) -> tuple[int, int, int, int]:
+        """Return how many jobs are waiting, delayed, running and failed."""
+        delayed, running, failed = len(self.delayed), len(self.running), len(self.failed)
+        return max(self.total - delayed - running - failed, 0), delayed, running, failed
+
+    def add(self, job: JobRecord) -> None:
+        """Count a job that is new to this index."""
+        self.total += 1
+        if job.failed:
+            self.failed.add(job.number)
+        elif job.unique:
+            self.add_name(job.unique, job.number)
+
+    def remove(self, job: JobRecord) -> None:
+        """Stop counting a job that no worker has."""
+        self.total -= 1
+        if job.failed:
+            self.failed.remove(job.number)
+            return
+        if job.due:
+            self.delayed.remove(job.number)
+        if job.unique:
+            self.remove_name(job.unique, job.number)
+
+    def add_name(self, name: str, number: int) -> None:
+        """Record that a job has this unique name."""
+        self.unique[name] = (*self.unique.get(name, ()), number)
+
+    def remove_name(self, name: str, number: int) -> None:
+        """Record that a job no longer counts for this unique name."""
+        if others := tuple(each for each in self.unique.pop(name) if each != number):
+            self.unique[name] = others
 
 
 class OtherEntries(Exception):
     """A queue's prefix was used for a stream, or vice versa."""
+
+    @classmethod
+    def of(cls, prefix: str, jobs: bool) -> OtherEntries:
+        """Return the error for a prefix that belongs to a queue if `jobs` is True, otherwise to a stream."""
+        kinds = "a queue, not a stream" if jobs else "a stream, not a queue"
+        return cls(f"the keys under {prefix!r} are {kinds}")
 
 
 class QueueTable:
@@ -167,10 +271,15 @@ class QueueTable:
         self.waiting: dict[int, Waiting] = {}
         self.dirty_jobs: set[int] = set()
         """The positions of the jobs whose rows have changed. These rows are not named in `dirty`."""
+        self.indexes: dict[str, JobIndex] = {}
+        """The index of each queue."""
+        self.taken_away: OrderedDict[int, str] = OrderedDict()
+        """The last requests that lost their job although their lease was open, each with the reason. This is not part
+        of the replicated state: it only lets a worker tell a lost job from one that it has ended itself."""
+        self.has_level_4 = False
         self._clock, self._dirty, self._requests = clock, dirty, requests
         self._free: dict[str, list[int]] = {}  # heaps of `_rank`
         self._lines: dict[str, dict[int, None]] = {}  # the waiting requests of each prefix, in order
-        self._counts: dict[str, int] = {}
         self._of_lease: dict[int, dict[int, None]] = {}  # the requests of each lease, whether or not they hold a job
 
     # -- entries ------------------------------------------------------------------------------------------------------
@@ -185,14 +294,26 @@ class QueueTable:
         if series is None:
             found = sorted(known)
             series = Series.of([number for number, _ in found], jobs)
-            self.note(prefix, series)
             if jobs:
+                self.indexes[prefix] = JobIndex()
                 for number, position in found:
-                    self.add(prefix, number, position)
+                    self.add(JobRecord(prefix, number, 0), position)
+            self.note(prefix, series)
         elif series.jobs != jobs:
-            kinds = ("a queue", "a stream") if series.jobs else ("a stream", "a queue")
-            raise OtherEntries(f"the keys under {prefix!r} are {kinds[0]}, not {kinds[1]}")
+            raise OtherEntries.of(prefix, series.jobs)
         return series
+
+    def check_kind(self, prefix: str, jobs: bool) -> None:
+        """Raise `OtherEntries` if the prefix has a series of the other kind. Thread-safe."""
+        series = self.series.get(prefix)
+        if series is not None and series.jobs != jobs:
+            raise OtherEntries.of(prefix, series.jobs)
+
+    def destroy(self, prefix: str) -> None:
+        """Remove a series that has no entries left. Waiting requests stay, and get the jobs of the next queue."""
+        for table in (self.series, self.indexes, self._free):
+            table.pop(prefix, None)
+        self._dirty.add(f"series:{prefix}")
 
     def adopt(self, key: str, position: int) -> None:
         """Add a new key to the series that it belongs to, if any. This handles keys that were imported, or stored
@@ -202,9 +323,10 @@ class QueueTable:
         if series is None or number is None:
             return
         if number > series.last:
-            self.note(prefix, series.reach(number))
+            needs_gaps = not (series.jobs and self.has_level_4)  # only the readers of a stream use them
+            self.note(prefix, series.reach(number) if needs_gaps else series._replace(last=number))
         if series.jobs and position not in self.jobs:
-            self.add(prefix, number, position)
+            self.add(JobRecord(prefix, number, 0), position)
 
     def note(self, prefix: str, series: Series) -> None:
         """Record a changed series."""
@@ -220,21 +342,30 @@ class QueueTable:
     # -- jobs ---------------------------------------------------------------------------------------------------------
 
     def count(self, prefix: str) -> int:
-        """Return the number of jobs in a queue. Thread-safe."""
-        return self._counts.get(prefix, 0)
+        """Return the number of jobs in a queue, without failed ones. Thread-safe."""
+        index = self.indexes.get(prefix)
+        return 0 if index is None else max(index.total - len(index.failed), 0)
 
-    def add(self, prefix: str, number: int, position: int, priority: int = 0, rest_ms: int = 0) -> None:
-        """Add the job whose key is at `position`. It becomes free after `rest_ms` milliseconds."""
-        self.jobs[position] = job = JobRecord(prefix, number, priority)
-        self._counts[prefix] = self._counts.get(prefix, 0) + 1
+    def named(self, prefix: str, unique: str) -> int | None:
+        """Return the number of the job with this unique name, or None if there is none or it has failed."""
+        index = self.indexes.get(prefix)
+        return None if index is None else min(index.unique.get(unique, ()), default=None)
+
+    def add(self, job: JobRecord, position: int, rest_ms: int = 0) -> None:
+        """Add the job whose key is at `position`. Unless it has failed, it is free after `rest_ms` milliseconds."""
+        self.jobs[position] = job
+        self.indexes[job.prefix].add(job)
+        if job.failed:
+            self.dirty_jobs.add(position)
+            return
         self._free_or_rest(position, job, rest_ms)
-        self._assign(prefix)
+        self._assign(job.prefix)
 
-    def take(self, prefix: str, request: int, lease: int, wait: bool) -> bool | None:
+    def take(self, op: cmd.TakeJob) -> bool | None:
         """Give the first free job to a request. Returns True if the request now has a job, None if it waits for one, or
-        False if no job is free and `wait` is False. Raises `OtherEntries` if the prefix belongs to a stream."""
-        series = self.series.get(prefix)
-        if series is None or not series.jobs:
+        False if no job is free and it may not wait. Raises `OtherEntries` if the prefix belongs to a stream."""
+        prefix, request = op.prefix, op.request
+        if prefix not in self.indexes:
             self.begin(prefix, jobs=True)
         if request in self.held:
             return True
@@ -242,41 +373,81 @@ class QueueTable:
             return None
         position = self._first_free(prefix)
         if position is not None:
-            self._give(position, request, lease)
+            self._give(position, request, op.lease)
+            if type(op) is cmd.TakeLimitedJob:
+                self._limit(position, op)
             return True
-        if not wait:
+        if not op.wait:
             return False
         line = self._lines.setdefault(prefix, {})
         turn = self.waiting[next(reversed(line))].turn + 1 if line else 1
-        self.waiting[request] = Waiting(prefix, lease, turn)
+        self.waiting[request] = Waiting(prefix, op.lease, turn, type(op) is cmd.TakeLimitedJob)
         line[request] = None
-        self._of_lease.setdefault(lease, {})[request] = None
+        self._of_lease.setdefault(op.lease, {})[request] = None
         self._dirty.add(f"waiting:{request}")
         return None
 
-    def give_back(self, request: int, rest_ms: int | None) -> bool | None:
+    def start(self, op: cmd.StartJob) -> bool:
+        """Apply `StartJob`."""
+        position = self.held.get(op.request)
+        if position is None or not self.jobs[position].reserved:
+            return False
+        self._limit(position, op)
+        self._requests.append(op.request)
+        return True
+
+    def give_back(
+        self, request: int, rest_ms: int | None, error: str | None = None, count: bool = True, fail: bool = False
+    ) -> bool | None:
         """End a request. If it holds a job, the job is delayed by `rest_ms` milliseconds. If `rest_ms` is None,
-        exponential backoff is used. Returns True if the request held a job, False if it was still waiting, or None if
-        there is no such request."""
-        found = self._end(request, rest_ms)
+        exponential backoff is used. The other arguments are as in `EndAttempt`. Returns True if the request held a job,
+        False if it was still waiting, or None if there is no such request."""
+        found = self._end(request, rest_ms, error, count, fail)
         if found is None:
             return None
         self._assign(found.prefix)
         return isinstance(found, JobRecord)
+
+    def retry(self, position: int) -> bool:
+        """Free the job at this position if it has failed. Returns whether it had."""
+        job = self.jobs[position]
+        if not job.failed:
+            return False
+        self.indexes[job.prefix].failed.remove(job.number)
+        job.failed, job.attempts, job.error = False, 0, None
+        if job.unique:
+            self.indexes[job.prefix].add_name(job.unique, job.number)
+        self._free_or_rest(position, job, 0)
+        self._assign(job.prefix)
+        return True
+
+    def overwritten(self, position: int) -> None:
+        """Called when the key at this position gets another value. If that is a job, its worker has the old value, and
+        must not finish it. So the job is handed out again."""
+        job = self.jobs.get(position)
+        if job is not None and job.request and not job.reserved and self.has_level_4:
+            self._note_loss(job.request, OVERWRITTEN)
+            self.give_back(job.request, 0, count=False)
 
     def check_has(self, request: int, position: int | None) -> None:
         """Raise `LeaseLost` if this request does not hold the job whose key is at `position`."""
         if position is None or self.held.get(request) != position:
             raise LeaseLost("the job was lost before it was finished, and another worker may have it now")
 
-    def forget(self, position: int) -> None:
-        """Remove the job whose key was at `position`. Called when that key is removed."""
+    def forget(self, position: int, finished: bool = False) -> None:
+        """Remove the job whose key is or was at `position`. Called when that key is removed. `finished` means that the
+        job's own worker removes it."""
         job = self.jobs.pop(position)
-        self._counts[job.prefix] -= 1
-        if job.due:
-            self._clock.jobs.set(position, None)
+        index = self.indexes[job.prefix]
         if job.request:
-            self._release(job.request, job)
+            if not finished:
+                self._note_loss(job.request, REMOVED)
+            self._release(position, job)
+        elif job.due:
+            self._clock.jobs.set(position, None)
+        index.remove(job)
+        if not finished:
+            self._prune(job.prefix)
         self.dirty_jobs.add(position)
 
     def orphan(self, positions: Iterable[int]) -> list[int]:
@@ -289,36 +460,46 @@ class QueueTable:
                 self.forget(position)
                 continue
             del self.jobs[position]
-            self._counts[job.prefix] -= 1
+            self.indexes[job.prefix].remove(job)
             prefixes.add(job.prefix)
             if self._needs_row(job, position):
                 found.append(position)
         self._clock.jobs.remove_all(found)
         for prefix in prefixes:
-            if not self._counts[prefix]:
-                self._free.pop(prefix, None)  # otherwise the next request would have to skip all these jobs
+            self._prune(prefix)
         return found
 
     def requests_of(self, lease: int) -> Collection[int]:
         """Return the requests of a lease, whether or not they hold a job."""
         return self._of_lease.get(lease, ())
 
-    def end(self, leases: Iterable[int], rested: Iterable[int]) -> None:
-        """Remove the requests of the ended `leases`, and free the jobs at the positions in `rested`, whose delay has
-        elapsed. Free jobs are assigned last, so that no job goes to a request whose lease has ended."""
+    @property
+    def lease_error(self) -> str | None:
+        """The error of a job whose worker's lease has ended (rule 7)."""
+        return WORKER_DIED if self.has_level_4 else None
+
+    def end(self, leases: Iterable[int], due: Iterable[int]) -> None:
+        """Handle the jobs at the positions in `due`, whose delay or time limit has elapsed, and remove the requests of
+        the ended `leases`. Free jobs are assigned last, so that no job goes to a request whose lease has ended."""
         touched = set()
+        for position in due:
+            job = self.jobs.get(position)
+            if job is None:
+                continue
+            if job.request:
+                self._note_loss(job.request, TOO_SLOW)
+                self._end(job.request, None, OUT_OF_TIME)
+            else:
+                self._clock.jobs.set(position, None)
+                self.indexes[job.prefix].delayed.remove(job.number)
+                self._free_or_rest(position, job, 0)
+            touched.add(job.prefix)
         for lease in leases:
             for request in list(self._of_lease.get(lease, ())):
-                found = self._end(request, None)
+                found = self._end(request, None, self.lease_error)
                 assert found is not None
                 touched.add(found.prefix)
             self._of_lease.pop(lease, None)
-        for position in rested:
-            job = self.jobs.get(position)
-            if job is not None:
-                self._clock.jobs.set(position, None)
-                self._free_or_rest(position, job, 0)
-                touched.add(job.prefix)
         for prefix in sorted(touched):
             self._assign(prefix)
 
@@ -326,6 +507,7 @@ class QueueTable:
         job.due = self._clock.now + rest_ms if rest_ms else 0
         if job.due:
             self._clock.jobs.set(position, job.due)
+            self.indexes[job.prefix].delayed.add(job.number)
         else:
             heapq.heappush(self._free.setdefault(job.prefix, []), _rank(job, position))
         self.dirty_jobs.add(position)
@@ -337,7 +519,18 @@ class QueueTable:
             request = next(iter(line))
             if not self._clock.is_open(self.waiting[request].lease) or (position := self._first_free(prefix)) is None:
                 return
-            self._give(position, request, self._leave_line(request).lease)
+            waited = self._leave_line(request)
+            self.jobs[position].reserved = waited.limited
+            self._give(position, request, waited.lease)
+
+    def _prune(self, prefix: str) -> None:
+        """Drop removed jobs from the heap once they are the majority, so that no request has to skip them all."""
+        free, waiting = self._free.get(prefix, ()), self.indexes[prefix].counts()[0]
+        if not waiting:
+            self._free.pop(prefix, None)
+        elif len(free) > 2 * waiting:
+            self._free[prefix] = kept = [rank for rank in free if rank & _POSITION in self.jobs]
+            heapq.heapify(kept)
 
     def _first_free(self, prefix: str) -> int | None:
         """Remove the first free job from the heap, and return its position, or None if no job is free."""
@@ -354,21 +547,50 @@ class QueueTable:
         job.request, job.lease = request, lease
         job.attempts += 1
         self.held[request] = position
+        self.indexes[job.prefix].running.add(job.number)
         self._of_lease.setdefault(lease, {})[request] = None
         self.dirty_jobs.add(position)
 
-    def _end(self, request: int, rest_ms: int | None) -> JobRecord | Waiting | None:
+    def _limit(self, position: int, limits: cmd.TakeLimitedJob | cmd.StartJob) -> None:
+        """Begin an attempt with a worker's limits."""
+        job = self.jobs[position]
+        job.max_attempts, job.reserved = limits.max_attempts, False
+        if limits.limit_ms:
+            job.due = self._clock.now + limits.limit_ms
+            self._clock.jobs.set(position, job.due)
+        self.dirty_jobs.add(position)
+
+    def _end(
+        self, request: int, rest_ms: int | None, error: str | None, count: bool = True, fail: bool = False
+    ) -> JobRecord | Waiting | None:
         """End a request. Returns the job if the request held one, its `Waiting` record if it was waiting, or None if
         there is no such request."""
         position = self.held.get(request)
-        if position is not None:
-            job = self.jobs[position]
-            self._release(request, job)
-            if rest_ms == UNSEEN:
-                job.attempts, rest_ms = job.attempts - 1, 0
+        if position is None:
+            return self._leave_line(request) if request in self.waiting else None
+        job = self.jobs[position]
+        if rest_ms == UNSEEN or job.reserved:
+            rest_ms, error, count = 0, None, False
+        if not count:
+            job.attempts -= 1
+        if error is not None:
+            job.error = error
+        if fail or (count and 0 < job.max_attempts <= job.attempts):
+            self._fail(position, job)
+        else:
+            self._release(position, job)
             self._free_or_rest(position, job, _rest_after(job.attempts) if rest_ms is None else rest_ms)
-            return job
-        return self._leave_line(request) if request in self.waiting else None
+        return job
+
+    def _fail(self, position: int, job: JobRecord) -> None:
+        """Take a job away from its worker, and set it aside."""
+        index = self.indexes[job.prefix]
+        job.error, job.failed = GIVEN_BACK if job.error is None else job.error, True
+        self._release(position, job)
+        index.failed.add(job.number)
+        if job.unique:
+            index.remove_name(job.unique, job.number)
+        self.dirty_jobs.add(position)
 
     def _leave_line(self, request: int) -> Waiting:
         waited = self.waiting.pop(request)
@@ -381,12 +603,21 @@ class QueueTable:
         self._dirty.add(f"waiting:{request}")
         return waited
 
-    def _release(self, request: int, job: JobRecord) -> None:
+    def _release(self, position: int, job: JobRecord) -> None:
         """Take a job away from its worker."""
-        del self.held[request]
-        del self._of_lease[job.lease][request]
-        self._requests.append(request)
-        job.request = job.lease = 0
+        del self.held[job.request]
+        del self._of_lease[job.lease][job.request]
+        self._requests.append(job.request)
+        self.indexes[job.prefix].running.remove(job.number)
+        if job.due:
+            self._clock.jobs.set(position, None)
+        job.due = job.request = job.lease = job.max_attempts = 0
+        job.reserved = False
+
+    def _note_loss(self, request: int, reason: str) -> None:
+        self.taken_away[request] = reason
+        if len(self.taken_away) > REASONS_KEPT:
+            self.taken_away.popitem(last=False)
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 
@@ -400,12 +631,14 @@ class QueueTable:
         rows: dict[str, bytes | None] = {}
         for at in self.dirty_jobs:
             job = self.jobs.get(at)
-            rows[f"job:{at}"] = _pack(job) if job is not None and self._needs_row(job, at) else None
+            rows[f"job:{at}"] = job.row() if job is not None and self._needs_row(job, at) else None
         return rows
 
     def _needs_row(self, job: JobRecord, position: int) -> bool:
         """Whether `load` can't tell everything about this job from its key (rule 5)."""
         if job.attempts or job.priority or job.due or job.number >= NUMBER_LIMIT:
+            return True
+        if job.unique or job.failed or job.error is not None:
             return True
         return not 0 < self.series[job.prefix].since <= position
 
@@ -418,21 +651,26 @@ class QueueTable:
     ) -> None:
         """Load all series, jobs and waiting requests from their rows, and from the dict's `items`."""
         self.series = {prefix: msgspec.msgpack.decode(data, type=Series) for prefix, data in series}
-        if since := {prefix: each.since for prefix, each in self.series.items() if each.since}:
+        self.indexes = {prefix: JobIndex() for prefix, each in self.series.items() if each.jobs}
+        if since := {prefix: each.since for prefix, each in self.series.items() if each.jobs and each.since}:
             for key, item in items.items():
                 if type(key) is str and (prefix := key[:-DIGITS]) in since:
                     number = number_in(prefix, key)
                     if number is not None and item.position >= since[prefix]:
                         self.jobs[item.position] = JobRecord(prefix, number, 0)
-        self.jobs.update((position, msgspec.msgpack.decode(data, type=JobRecord)) for position, data in jobs)
+        self.jobs.update((position, decode_job(data)) for position, data in jobs)
         for position, job in self.jobs.items():
-            self._counts[job.prefix] = self._counts.get(job.prefix, 0) + 1
+            index = self.indexes[job.prefix]
+            index.add(job)
+            if job.due:
+                self._clock.jobs.set(position, job.due)
             if job.request:
                 self.held[job.request] = position
                 self._of_lease.setdefault(job.lease, {})[job.request] = None
+                index.running.add(job.number)
             elif job.due:
-                self._clock.jobs.set(position, job.due)
-            else:
+                index.delayed.add(job.number)
+            elif not job.failed:
                 self._free.setdefault(job.prefix, []).append(_rank(job, position))
         for free in self._free.values():
             heapq.heapify(free)

@@ -431,6 +431,10 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.PopItem: StateMachine._pop_item,
     cmd.Append: queue_operations.append,
     cmd.PutJob: queue_operations.put_job,
+    cmd.PutUniqueJob: queue_operations.put_job,
+    cmd.RetryJob: queue_operations.retry_job,
+    cmd.CancelJob: queue_operations.cancel_job,
+    cmd.DestroyEntries: queue_operations.destroy_entries,
     cmd.AdoptEntries: queue_operations.adopt_entries,
     cmd.FinishJob: queue_operations.finish_job,
     cmd.Update: lambda self, op: self.store_all(op.items),
@@ -454,4 +458,9 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.BreakLock: lambda self, op: self.coordination.locks.break_(op.name, op.token),
     cmd.TakeJob: lambda self, op: self.coordination.take_job(op),
     cmd.GiveBackJob: lambda self, op: self.coordination.queues.give_back(op.request, op.rest_ms),
+    cmd.TakeLimitedJob: lambda self, op: self.coordination.take_job(op),
+    cmd.StartJob: lambda self, op: self.coordination.queues.start(op),
+    cmd.EndAttempt: lambda self, op: self.coordination.queues.give_back(
+        op.request, op.rest_ms, op.error, op.count, op.fail
+    ),
 }

@@ -16,6 +16,7 @@ from replidict.machine.decoding import read_leaf
 from replidict.machine.equality import canonical_key, canonical_keys
 from replidict.machine.key_map import KeyMap
 from replidict.machine.outcomes import Item
+from replidict.machine.queue_operations import EntryWrite, add_entries, adds_key, check_entries
 
 # -- arithmetic -------------------------------------------------------------------------------------------------------
 #
@@ -101,6 +102,8 @@ def _exact(a: Number, b: Number) -> Decimal:
 # 1. A key counts as unchanged if it still has the same revision, or if it was absent and still is. A key that was
 #    deleted and stored again has a new revision, even if it has the same value.
 # 2. Writes are planned in order, and each sees the effects of those before it. If any write fails, nothing is written.
+# 3. Entries of streams and queues are added last, in the same revision. So a transaction that finishes a job can add
+#    another one with the same unique name.
 
 
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
@@ -116,20 +119,28 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         if found:
             keys.remove_all(found)
         return keys.revision
+    queues, entries, finished = keys.coordination.queues, list[EntryWrite](), set[int]()
     for write in op.writes:
         if type(write) is cmd.FinishJob:
             job = keys.items.get(canonical_key(write.key))
-            keys.coordination.queues.check_has(write.request, None if job is None else job.position)
+            queues.check_has(write.request, None if job is None else job.position)
+            finished.add(queues.held[write.request])
+        elif type(write) is cmd.Enqueue or type(write) is cmd.ImportJob:
+            entries.append(write)
+    if entries:
+        check_entries(keys, entries)
     steps = planned(op, keys.items)
     if isinstance(steps, bytes):
         return steps
-    if not steps:
+    if not steps and not any(adds_key(keys, write) for write in entries):
         return keys.revision
     leases = keys.coordination.leases
     for step in steps:
         if step.expiring is not None and step.expiring.lease is not None:
             leases.check_open(step.expiring.lease)
     keys.revision += 1
+    for position in finished:
+        queues.forget(position, finished=True)
     pending: dict[Hashable, Item | None] = {}
     for key, encoded, value, expiring, keeps in steps:
         present = pending[key] if key in pending else keys.items.get(key)
@@ -142,7 +153,9 @@ def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:
         elif present is not None:
             pending[key] = None
             keys.note_removal(present)
-    keys.show(pending, in_place=all(step.value is not None for step in steps))
+    if entries:
+        add_entries(keys, entries, pending)
+    keys.show(pending, in_place=not entries and all(step.value is not None for step in steps))
     return keys.revision
 
 
@@ -182,6 +195,8 @@ def planned(op: cmd.Transact, items: Mapping[Hashable, Item]) -> list[Step] | by
     steps: list[Step] = []
     so_far: dict[Hashable, bytes | None] = {}
     for each in op.writes:
+        if isinstance(each, EntryWrite):
+            continue
         expiring = each if isinstance(each, cmd.Expiring) else None
         write = each.operation if isinstance(each, cmd.Expiring) else each
         where = canonical_key(write.key)

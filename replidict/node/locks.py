@@ -69,13 +69,19 @@ class LockSpec(NamedTuple):
 
 
 class JobSpec(NamedTuple):
-    """What a request for a job asks for. `name` is the prefix of the queue, and `ttl` is in seconds."""
+    """What a request for a job asks for. `name` is the prefix of the queue, and `ttl` is in seconds. For the limits,
+    see `commands.StartJob`."""
 
     name: str
     ttl: float
+    max_attempts: int = 0
+    limit_ms: int = 0
 
     def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
         """Return the operation that makes the request, and its approximate size in bytes."""
+        if self.max_attempts or self.limit_ms:
+            limited = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
+            return limited, 48 + len(self.name)
         return cmd.TakeJob(self.name, request, lease, wait), 32 + len(self.name)
 
 
@@ -161,7 +167,7 @@ class JobRequest(LockRequest):
     """One request for a job from a queue."""
 
     what = "job of the queue"
-    taken = "its key was removed"
+    taken = "it was cancelled, ran out of time, or its key was changed"
     finishing = False
     """Set while the program finishes the job or gives it back, so that the end of the request does not count as a
     loss."""
@@ -169,19 +175,36 @@ class JobRequest(LockRequest):
     """The job, once the request is granted."""
     seen = False
     """Set when the program gets the job."""
+    failure: str | None = None
+    """Why the attempt did not succeed, if that is to be stored with the job."""
+    reserved = started = False
+    """Whether a job has been reserved for this request, and whether `StartJob` has been submitted for it."""
 
     @override
     def ending(self) -> cmd.Operation:
+        if self.failure is not None:
+            return cmd.EndAttempt(self.number, None, self.failure)
         return cmd.GiveBackJob(self.number, None if self.seen else UNSEEN)
+
+    def starting(self) -> cmd.Operation:
+        """Return the operation that starts the reserved job."""
+        asked = self.asked.operation
+        assert isinstance(asked, cmd.TakeLimitedJob)
+        return cmd.StartJob(self.number, asked.max_attempts, asked.limit_ms)
 
     @override
     def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
         queues = machine.coordination.queues
         position = queues.held.get(self.number)
         if position is None:
+            if self.number in queues.taken_away:
+                self.taken, self.finishing = queues.taken_away[self.number], False
             return None, self.number in queues.waiting
         if self.job is None:
             job = queues.jobs[position]
+            if job.reserved:
+                self.reserved = True
+                return None, True
             key = key_of(job.prefix, job.number)
             self.job = GivenJob(job.number, key, machine.items[key], job.attempts)
         return self.number, False
@@ -407,6 +430,9 @@ class LockRequests:
             self._lose(request, request.taken)
         elif not waits:
             self._lose(request, "it is no longer in the queue")
+        elif isinstance(request, JobRequest) and request.reserved and not request.started:
+            request.started = True
+            self._leases.submit_until_applied(request.starting())
 
     def recheck_all(self) -> None:
         """Recheck all requests after a snapshot has been installed."""

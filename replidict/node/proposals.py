@@ -93,6 +93,7 @@ class Write:
         self.level = operation.level
         if type(operation) not in _CHECKED:
             cmd.check(operation)
+            self.level = operation.needed_level()
         self.result: cmd.Result = None
         self.error: ReplidictError | None = None
         self.sent = self.answered = False

@@ -27,7 +27,7 @@ Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnkno
 
 _HOUSEKEEPING = (
     *(cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock),
-    *(cmd.TakeJob, cmd.GiveBackJob),
+    *(cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob),
 )
 """The commands that `fail_next` ignores: those for leases and locks, and those that take a job or give it back."""
 

@@ -27,6 +27,7 @@ from replidict import (
 )
 from replidict.api import streams
 from replidict.machine import commands as cmd
+from replidict.node import queues
 from replidict.node.calls import Prepared
 from replidict.node.key_ranges import pairs_in_order
 from replidict.node.waiting import Waiter
@@ -270,7 +271,7 @@ def test_a_copy_that_is_behind_misses_no_imported_job(d: Dict, monkeypatch: pyte
     one."""
     d.update({f"jobs/{number:016}": number for number in (1, 2)})
     views: list[Any] = [lambda *arguments: (0, [])]  # what the copy contains at first
-    monkeypatch.setattr(streams, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
+    monkeypatch.setattr(queues, "pairs_in_order", lambda *a: views.pop()(*a) if views else pairs_in_order(*a))
     with d.queue("jobs/").get(timeout=60) as job:
         assert job.value == 1
 
@@ -448,6 +449,7 @@ def test_an_imported_stream_is_followed_in_linear_time(d: Dict, monkeypatch: pyt
     with d.stream("s/").follow(after=0) as entries:
         with monkeypatch.context() as patch:
             patch.setattr(streams, "entries_of", Mock(side_effect=AssertionError))
+            patch.setattr(queues, "entries_of", Mock(side_effect=AssertionError))
             assert [next(entries).value for _ in range(3)] == [1, 2, 3]
         assert entries.next(timeout=0) is None
 

@@ -1,0 +1,160 @@
+"""Creates, lists and destroys streams and queues, for the public API and for the clients of a node."""
+
+from __future__ import annotations
+
+import heapq
+from copy import copy
+from itertools import islice
+from typing import get_args
+
+from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, brief
+from replidict.machine import commands as cmd
+from replidict.machine.coordination import PIECE
+from replidict.machine.gil import pause
+from replidict.machine.outcomes import Item
+from replidict.machine.queues import JobRecord, JobState, OtherEntries, key_of, number_in
+from replidict.node.calls import Prepared, why_unanswered
+from replidict.node.key_ranges import PAUSES, pairs_in_order
+from replidict.node.local_node import LocalNode
+from replidict.node.waiting import Steps, Waiter
+from replidict.threads import in_node_thread
+
+STATES: tuple[JobState, ...] = get_args(JobState)
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+
+
+def entries_of(node: LocalNode, prefix: str, after: int = 0, limit: int | None = None) -> list[tuple[int, str, Item]]:
+    """Return the number, key and item of each entry whose number is greater than `after`, in order."""
+    found: list[tuple[int, str, Item]] = []
+    last = key_of(prefix, after)
+    while limit is None or len(found) < limit:
+        page = pairs_in_order(node.machine, prefix, last, None if limit is None else limit - len(found))[1]
+        found += [(number, key, item) for key, item in page if (number := number_in(prefix, key)) is not None]
+        if limit is None or not page:
+            break
+        last = page[-1][0]
+    return found
+
+
+def last_of(node: LocalNode, prefix: str) -> int:
+    """Return the number of the newest entry, or 0 if there is none. Imported entries count even before `adopting` has
+    turned them into a stream."""
+    series = node.machine.coordination.queues.series.get(prefix)
+    return max((number for number, _, _ in entries_of(node, prefix)), default=0) if series is None else series.last
+
+
+def check_kind(node: LocalNode, prefix: str, jobs: bool) -> None:
+    """Raise `ReplidictError` if `jobs` is True and the prefix belongs to a stream, or vice versa."""
+    try:
+        node.machine.coordination.queues.check_kind(prefix, jobs)
+    except OtherEntries as error:
+        raise ReplidictError(str(error)) from None
+
+
+def counts_of(node: LocalNode, prefix: str) -> tuple[int, int, int, int]:
+    """Return how many jobs of a queue are in each of the `STATES`. Imported entries count as waiting even before
+    `adopting` has turned them into a queue."""
+    machine = node.machine
+    for _ in range(PAUSES):
+        settled, index = machine.settled, machine.coordination.queues.indexes.get(prefix)
+        if index is None:
+            check_kind(node, prefix, jobs=True)
+            return len(entries_of(node, prefix)), 0, 0, 0
+        counts = index.counts()
+        if (counts == index.counts() and settled == machine.revision) or in_node_thread():
+            break
+        pause()  # an entry is being applied
+    return counts
+
+
+def all_counts(node: LocalNode) -> dict[str, tuple[int, int, int, int]]:
+    """Return the counts of every queue, sorted by prefix. Never blocks: if the copy can't be read, there are none."""
+    indexes = node.machine.coordination.queues.indexes.copy() if node.is_readable else {}
+    return {prefix: indexes[prefix].counts() for prefix in sorted(indexes)}
+
+
+def jobs_of(
+    node: LocalNode, prefix: str, state: JobState | None, after: int = 0, limit: int | None = None
+) -> list[tuple[JobRecord, Item]]:
+    """Return the jobs in this state whose number is greater than `after`, in order, each with the item of its key."""
+    if state is not None and state not in STATES:
+        raise ValueError(f"state={brief(state)}: must be one of {', '.join(map(repr, STATES))}, or None for all")
+    check_kind(node, prefix, jobs=True)
+    found: list[tuple[JobRecord, Item]] = []
+    size = limit
+    while limit is None or len(found) < limit:
+        numbers = _candidates(node, prefix, state, after, size)
+        for number in numbers:
+            pair = _job(node, prefix, number)
+            if pair is not None and state in (None, pair[0].state):
+                found.append(pair)
+        if size is None or len(numbers) < size:
+            break
+        after, size = numbers[-1], 2 * size
+    return found[:limit]
+
+
+def _candidates(node: LocalNode, prefix: str, state: JobState | None, after: int, limit: int | None) -> list[int]:
+    """Return the first numbers after `after` whose jobs may be in this state."""
+    if state is None or state == "waiting":
+        return [number for number, _, _ in entries_of(node, prefix, after, limit)]
+    index = node.machine.coordination.queues.indexes.get(prefix)
+    later = [] if index is None else [number for number in getattr(index, state).copy() if number > after]
+    return sorted(later) if limit is None else heapq.nsmallest(limit, later)
+
+
+def _job(node: LocalNode, prefix: str, number: int) -> tuple[JobRecord, Item] | None:
+    """Return a copy of a job's record, and the item of its key, or None if there is no such job."""
+    queues, item = node.machine.coordination.queues, node.machine.find(key_of(prefix, number))
+    if item is None:
+        return None
+    job = queues.jobs.get(item.position)
+    if job is None:
+        return None if prefix in queues.series else (JobRecord(prefix, number, 0), item)
+    return copy(job), item
+
+
+# -- writing ----------------------------------------------------------------------------------------------------------
+
+
+def adopting(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+    """Create a queue under a prefix if `jobs` is True, otherwise a stream. Existing entries, such as imported ones,
+    become part of it. Does nothing if the prefix already has a stream or queue."""
+    node = waiter.node
+    if not node.is_readable:
+        yield from waiter.until_loaded(node.timeout)
+    if prefix in node.machine.coordination.queues.series:
+        return
+    yield from waiter.until_readable(node.timeout)
+    revision, found = pairs_in_order(node.machine, prefix, None, 1)
+    adopt = Prepared(cmd.AdoptEntries(prefix, jobs, 0 if found else revision), len(prefix) + 16)
+    try:
+        yield from waiter.write(adopt, seconds)
+    except OutcomeUnknown:
+        raise NotCommitted(f"nothing was done, because {why_unanswered(node, seconds)}") from None
+
+
+def change_job(waiter: Waiter, operation: cmd.RetryJob | cmd.CancelJob, seconds: float) -> Steps[bool]:
+    """Retry or cancel a job. Returns whether there was such a job."""
+    node, prefix = waiter.node, operation.prefix
+    yield from waiter.until_readable(node.timeout)
+    if node.machine.find(key_of(prefix, operation.number)) is not None:  # a mistyped prefix must not create a queue
+        yield from adopting(waiter, prefix, True, seconds)
+    return (yield from waiter.write(Prepared(operation, len(prefix) + 16), seconds)) is True
+
+
+def destroy(waiter: Waiter, prefix: str, jobs: bool, seconds: float) -> Steps[None]:
+    """Remove a queue if `jobs` is True, otherwise a stream. Each command removes one piece of the entries, so that it
+    does not hold up the nodes."""
+    node, is_gone = waiter.node, False
+    while not is_gone:
+        yield from waiter.read_barrier(seconds)
+        last = last_of(node, prefix)
+        numbers = (number for number, _, _ in entries_of(node, prefix))
+        is_last = False
+        while not is_last:
+            piece = list(islice(numbers, PIECE))
+            is_last = len(piece) < PIECE
+            operation = cmd.DestroyEntries(prefix, jobs, piece, last if is_last else None)
+            is_gone = (yield from waiter.write(Prepared(operation, len(prefix) + 9 * len(piece)), seconds)) is True
