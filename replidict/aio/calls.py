@@ -9,7 +9,10 @@ from asyncio import CancelledError
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
-from typing import Any, Generic, TypeVar
+from functools import cached_property
+from typing import Any, TypeVar
+
+from typing_extensions import override
 
 from replidict.node.waiting import Returned
 from replidict.threads import OWN_THREADS, clock
@@ -69,13 +72,31 @@ def _shielded() -> AbstractContextManager[object]:
 Taken = TypeVar("Taken", bound=AbstractAsyncContextManager[Any])
 
 
-class Taking(Generic[Taken]):
+class Taking(Coroutine[Any, Any, Taken]):
     """A request for a lease or a job. Both `await` and `async with` send the request and return the lease or job. At
-    the end of the block, `async with` also revokes the lease or finishes the job."""
+    the end of the block, `async with` also revokes the lease or finishes the job. The request is a coroutine, so
+    `asyncio.create_task` accepts it, too."""
 
     def __init__(self, take: Callable[[], Coroutine[Any, Any, Taken]]) -> None:
         self._take = take
 
+    @cached_property
+    def _coroutine(self) -> Coroutine[Any, Any, Taken]:
+        return self._take()
+
+    @override
+    def send(self, value: Any, /) -> Any:
+        return self._coroutine.send(value)
+
+    @override
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    @override
+    def close(self) -> None:
+        self._coroutine.close()
+
+    @override
     def __await__(self) -> Generator[Any, Any, Taken]:
         return self._take().__await__()
 
