@@ -9,6 +9,8 @@ from typing import Any
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import brief
+from replidict.machine.queues import JobRecord
+from replidict.node.queues import jobs_of
 from replidict.node.statistics import Recent
 from replidict.options import Options
 from replidict.server.open_node import OpenNode
@@ -76,3 +78,9 @@ def let_attach(d: ReplicatedDict[Any, Any]) -> None:
 def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, limit: int) -> list[str]:
     """Return up to `limit` str keys that start with `prefix` and are greater than `after`, sorted."""
     return core_of(d).keyspace.keys(prefix, after, limit)
+
+
+def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int) -> list[JobRecord]:
+    """Return the first failed jobs of a queue. Unlike `Queue.scan`, this does not decode their values."""
+    core = core_of(d)
+    return [job for job, _ in jobs_of(core.node, core.keyspace.full_prefix(prefix), "failed", limit=limit)]

@@ -642,6 +642,18 @@ class Queue(BaseQueue[V]):
         self._core.run(self._destroy, timeout)
 
 
+def all_counts(core: DictCore[Any, Any], timeout: float | None) -> dict[str, JobCounts]:
+    """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
+    node, own = core.node, core.keyspace.full_prefix("")
+    node.await_copy(core.seconds(timeout))
+    indexes = node.machine.coordination.queues.indexes.copy()
+    return {
+        prefix.removeprefix(own): JobCounts(*indexes[prefix].counts())
+        for prefix in sorted(indexes)
+        if prefix.startswith(own) and prefix != own
+    }
+
+
 def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:
     """Return whether to wait for a job if there is none, and how many seconds the call may take (None: no limit).
 

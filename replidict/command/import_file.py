@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from typing import IO
 
 import click
+import msgspec
 
 from replidict.client import Client
 from replidict.command.formats.detection import FORMATS, read_entries
@@ -25,6 +26,7 @@ from replidict.command.output import (
     progress,
 )
 from replidict.errors import DiskFull, EncodingError, OutcomeUnknown, ReplidictError, brief, printable
+from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode_key
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import is_numbered
@@ -44,8 +46,10 @@ class Checked:
         # If the name is empty, SQLite creates a private temporary file, and deletes it when the connection is closed.
         self._db = sqlite3.connect("", isolation_level=None)
         self._db.execute("PRAGMA journal_mode = OFF")
-        self._db.execute("CREATE TABLE entry(line INTEGER, hash INTEGER, key BLOB, value BLOB, ttl REAL, numbered)")
+        self._db.execute("CREATE TABLE entry(line INT, hash INT, key BLOB, value BLOB, ttl REAL, numbered, job)")
         self.count = 0
+        self.has_jobs = False
+        """Whether any entry has the details of a job."""
 
     def close(self) -> None:
         """Remove the temporary file."""
@@ -58,8 +62,10 @@ class Checked:
         for entry in entries:
             key, value = _encoded(entry, prefix, limits)
             canonical = canonical_key(key)
-            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical))
-            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?)", row)
+            job = entry.job and msgspec.msgpack.encode(entry.job)
+            self.has_jobs |= job is not None
+            row = (entry.line, hash(canonical), key, value, entry.ttl, is_numbered(canonical), job)
+            self._db.execute("INSERT INTO entry VALUES (?, ?, ?, ?, ?, ?, ?)", row)
             self.count += 1
             if self.count % ROWS == 0:
                 yield
@@ -82,9 +88,9 @@ class Checked:
         where = "WHERE numbered" if numbered else ""
         batch: list[msg.EncodedEntry] = []
         size = 0
-        for row in self._db.execute(f"SELECT key, value, ttl FROM entry {where} ORDER BY rowid"):
-            entry = msg.EncodedEntry(*row)
-            length = len(entry.key) + len(entry.value or b"")
+        for key, value, ttl, job in self._db.execute(f"SELECT key, value, ttl, job FROM entry {where} ORDER BY rowid"):
+            entry = msg.EncodedEntry(key, value, ttl, job and msgspec.msgpack.decode(job, type=msg.JobDetails))
+            length = entry.size
             if batch and (len(batch) == BATCH or size + length > BATCH_BYTES):
                 yield batch
                 batch, size = [], 0
@@ -138,6 +144,8 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
         with connect() as client, unknown_if_interrupted(client):
             for data in map(msg.encode_entries, checked.batches(numbered=True)):
                 client.request(lambda i, t: msg.CheckEntriesRequest(i, t, data), msg.DoneAnswer)  # noqa: B023
+            if checked.has_jobs:
+                _check_level(client, name)
             revision = _write(client, checked)
             result: dict[str, object] = {"keys": checked.count, "revision": revision}
             print_result(as_json, result, f"{name}: {counted(checked.count)}, revision {revision}")
@@ -155,6 +163,15 @@ def _check(
         for _ in checked.add(entries, prefix, limits):
             if size:
                 show(file.tell() / size)
+
+
+def _check_level(client: Client, name: str) -> None:
+    """Raise `Failure` if the cluster can't store the details of jobs. An older node would silently drop them."""
+    if client.request(msg.GetStatusRequest, msg.StatusAnswer).status.feature_level < cmd.ImportJob.level:
+        raise Failure(
+            f"{name} has jobs with a priority, a delay or a state. These can be imported only once every member runs "
+            "replidict 0.4.0 or later: upgrade the members. Nothing was changed"
+        )
 
 
 def _write(client: Client, checked: Checked) -> int:

@@ -1,7 +1,7 @@
 """A `prometheus_client` collector that exports the metrics of a node in your own process.
 
 `replidict serve` uses the same collector for `GET /metrics`, so the metrics have the same names there. No label
-contains a key of the dict.
+contains a key of the dict, but the prefix of each queue is a label.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from prometheus_client import registry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from typing_extensions import override
 
-from replidict import ReplicatedDict, Status, __version__
+from replidict import ReplicatedDict, ReplidictError, Status, __version__
 
 ROLES = get_args(get_type_hints(Status)["role"])
 GAUGES = {
@@ -42,7 +42,7 @@ _CERTIFICATE = "When this node's certificate ends, in seconds since the epoch"
 
 
 class Collector(registry.Collector):
-    """Exports `ReplicatedDict.status()` as metrics. Each scrape reads the current status.
+    """Exports `ReplicatedDict.status()` and the counts of all queues as metrics. Each scrape reads them anew.
 
     Args:
         d: The dict. If a process has several dicts, use a separate registry for each, because their metrics have the
@@ -87,6 +87,12 @@ class Collector(registry.Collector):
         for each in ROLES:
             role.add_metric([each], each == status.role)
         yield role
+        jobs = GaugeMetricFamily("replidict_jobs", "Jobs of each queue, by state", labels=["queue", "state"])
+        with suppress(ReplidictError):  # the copy can't be read, for instance because the node has stopped
+            for prefix, counts in self._dict.queues(timeout=0).items():
+                for state, count in counts._asdict().items():
+                    jobs.add_metric([prefix, state], count)
+        yield jobs
         about = {
             "version": __version__,
             "address": status.address or "",

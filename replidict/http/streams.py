@@ -19,7 +19,8 @@ from typing_extensions import override
 
 from replidict.aio.async_dict import catch_up
 from replidict.aio.watch import Watch
-from replidict.api.internals import disk_bytes_of, recent_of, runs_node
+from replidict.api.internals import disk_bytes_of, failed_jobs_of, recent_of, runs_node
+from replidict.api.queues import JobCounts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.watch import Change
 from replidict.errors import EncodingError, HistoryLost, ReplidictError
@@ -181,6 +182,9 @@ WITHIN = 10.0
 MAX_LOCKS = 200
 """The maximum number of locks that the page lists. `Status.locks` says how many there are in total."""
 
+MAX_QUEUES, MAX_FAILED, MAX_FAILED_PER_QUEUE = 200, 50, 10
+"""The maximum number of queues that the page lists, and of failed jobs: in total, and of one queue."""
+
 
 class Live:
     """The endpoint `/live`."""
@@ -255,11 +259,31 @@ class Live:
             "status": dataclasses.asdict(self._dict.status()),
             "members": [dataclasses.asdict(member) for member in self._members],
             "locks": [dataclasses.asdict(lock) for lock in locks],
+            **self._describe_queues(),
             "runs_node": runs_node(self._dict),
             "recent": dataclasses.asdict(recent_of(self._dict)),
             "disk_bytes": disk_bytes_of(self._dict),
         }
         return f"data: {to_json(shown)}\n\n"
+
+    def _describe_queues(self) -> dict[str, object]:
+        """Return the counts of the queues, and the oldest failed jobs. The values of the jobs are left out."""
+        queues: dict[str, JobCounts] = {}
+        failed: list[dict[str, object]] = []
+        with contextlib.suppress(ReplidictError):  # if the node has stopped, its status says so
+            queues = self._dict.queues(timeout=0)
+            for prefix, counts in queues.items():
+                if limit := min(counts.failed, MAX_FAILED_PER_QUEUE, MAX_FAILED - len(failed)):
+                    failed += [
+                        {"prefix": prefix, "number": job.number, "attempts": job.attempts, "error": job.error}
+                        for job in failed_jobs_of(self._dict, prefix, limit)
+                    ]
+        return {
+            "queues": [{"prefix": prefix, **queues[prefix]._asdict()} for prefix in list(queues)[:MAX_QUEUES]],
+            "queue_count": len(queues),
+            "failed_jobs": failed,
+            "failed_job_count": sum(counts.failed for counts in queues.values()),
+        }
 
 
 # -- static files -----------------------------------------------------------------------------------------------------

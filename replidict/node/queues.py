@@ -68,12 +68,6 @@ def counts_of(node: LocalNode, prefix: str) -> tuple[int, int, int, int]:
     return counts
 
 
-def all_counts(node: LocalNode) -> dict[str, tuple[int, int, int, int]]:
-    """Return the counts of every queue, sorted by prefix. Never blocks: if the copy can't be read, there are none."""
-    indexes = node.machine.coordination.queues.indexes.copy() if node.is_readable else {}
-    return {prefix: indexes[prefix].counts() for prefix in sorted(indexes)}
-
-
 def jobs_of(
     node: LocalNode, prefix: str, state: JobState | None, after: int = 0, limit: int | None = None
 ) -> list[tuple[JobRecord, Item]]:

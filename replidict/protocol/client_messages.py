@@ -14,7 +14,7 @@ Keys and values are encoded with the built-in codec, whatever codec the node use
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
@@ -27,6 +27,8 @@ PAGE_MAX = 1_000_000  # how many keys the answers to one request may contain in 
 _Seconds = Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_MAX)]
 _Limit = Annotated[int, msgspec.Meta(ge=0, le=PAGE_MAX)]
 _Text = Annotated[str, msgspec.Meta(max_length=300)]
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=1000)]
+_JobState = Literal["waiting", "delayed", "running", "failed"]
 
 
 class _Request(msgspec.Struct, frozen=True, array_like=True):
@@ -245,6 +247,24 @@ class CheckEntriesRequest(_Request, frozen=True, tag=28):
     entries: bytes
 
 
+class ListJobsRequest(_Request, frozen=True, tag=40):
+    """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Answers: `EntriesAnswer`, in
+    which every entry has a `job`, and `DoneAnswer`."""
+
+    since = 4
+    prefix: _Name
+    state: _JobState | None
+
+
+class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
+    """Retry a failed job, or cancel a job. Answer: `ConditionAnswer`, which says whether there was such a job."""
+
+    since = 4
+    prefix: _Name
+    number: Number
+    change: Literal["retry", "cancel"]
+
+
 Request = (
     GetRequest
     | SetRequest
@@ -271,6 +291,8 @@ Request = (
     | DeletePrefixRequest
     | GetLimitsRequest
     | CheckEntriesRequest
+    | ListJobsRequest
+    | ChangeJobRequest
 )
 
 
@@ -380,13 +402,32 @@ class LocksAnswer(_Answer, frozen=True, tag=20):
     locks: list[LockInfo]
 
 
+class JobDetails(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What a queue knows about a job, apart from its key and value. `delay` is the number of seconds until a delayed
+    job can be taken. An export has the same fields."""
+
+    state: _JobState = "waiting"
+    priority: Annotated[int, msgspec.Meta(gt=-(2**31), lt=2**31)] = 0
+    delay: Annotated[float, msgspec.Meta(ge=0, le=1e10)] = 0.0
+    attempts: Annotated[int, msgspec.Meta(ge=0, lt=2**62)] = 0
+    unique: _Name | None = None
+    error: Annotated[str, msgspec.Meta(max_length=2000)] | None = None
+
+
 class EncodedEntry(msgspec.Struct, frozen=True, array_like=True):
     """A key and its value. `value` is None if the key was removed while the keys were being listed. `ttl` is the number
-    of seconds until the key expires, or None if it doesn't."""
+    of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job. A node of a release
+    before 0.4.0 ignores that field."""
 
     key: bytes
     value: bytes | None
     ttl: float | None = None
+    job: JobDetails | None = None
+
+    @property
+    def size(self) -> int:
+        """The number of bytes in the key, the value and the job."""
+        return len(self.key) + len(self.value or b"") + (len(msgspec.msgpack.encode(self.job)) if self.job else 0)
 
 
 class EntriesAnswer(_Answer, frozen=True, tag=21):

@@ -23,6 +23,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key
+from replidict.machine.queues import decode_job
 from replidict.node.admin import ClusterAdmin
 from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
 from replidict.node.backups import Backups, not_made
@@ -32,6 +33,7 @@ from replidict.node.keyspace import Keyspace
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, Operations
+from replidict.node.queues import adopting, change_job, jobs_of
 from replidict.node.raft_node import RaftNode
 from replidict.node.reads import confirm
 from replidict.node.value_codec import ValueCodec
@@ -42,6 +44,7 @@ from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswe
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import member_of
 from replidict.server.codec_relay import RelayedCodec
+from replidict.server.job_details import details_of, importing
 from replidict.status import Status
 from replidict.storage.directory import remove
 from replidict.threads import Workers, clock
@@ -145,7 +148,7 @@ POOLS = {"waits": 16, "changes": 4, "looks": 4, "lists": 4, "copies": 2, "watche
 - `changes`: changes to the cluster's members
 - `looks`: requests that are answered quickly from this node's memory
 - `lists`: listings of keys
-- `copies`: backups and exports
+- `copies`: backups, exports and listings of jobs
 - `watches`: requests to watch the dict
 """
 
@@ -155,7 +158,7 @@ _REQUESTS = {
         msg.GetRequest, msg.GetMembersRequest, msg.SupersedeRequest, msg.GetLocksRequest, msg.GetLimitsRequest,
     ),
     "lists": (msg.ListKeysRequest,),
-    "copies": (msg.BackupRequest, msg.ExportRequest),
+    "copies": (msg.BackupRequest, msg.ExportRequest, msg.ListJobsRequest),
     "watches": (msg.WatchRequest,),
 }  # fmt: skip
 """The request types that each pool handles. All other requests, and all linearizable reads, go to `waits`."""
@@ -291,6 +294,8 @@ class RequestHandler:
                     yield msg.KeysAnswer(request.id, keys)
             case msg.ExportRequest():
                 yield from self._export(request, left)
+            case msg.ListJobsRequest():
+                yield from self._jobs(request, left)
             case msg.BackupRequest():
                 yield from self._backup(client, request)
             case msg.AddPeerRequest():
@@ -339,6 +344,9 @@ class RequestHandler:
                 return msg.ConditionAnswer(
                     request.id, run(self._node, self._operations.break_lock, request.name, request.token, left)
                 )
+            case msg.ChangeJobRequest():
+                change = (cmd.RetryJob if request.change == "retry" else cmd.CancelJob)(request.prefix, request.number)
+                return msg.ConditionAnswer(request.id, run(self._node, change_job, change, left))
             case msg.GetLocksRequest():
                 return msg.LocksAnswer(request.id, list(self._node.lock_infos()))
             case msg.GetLimitsRequest():
@@ -412,12 +420,15 @@ class RequestHandler:
         pairs = [(decode_key(entry.key), decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, self._codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)
-        if any(entry.ttl is not None for entry in entries):
+        jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
+        for prefix in dict.fromkeys(job.prefix for job in jobs):
+            run(self._node, adopting, prefix, True, left)
+        if jobs or any(entry.ttl is not None for entry in entries):
             writes: list[cmd.Write] = []
             for (key, value), entry in zip(encoded, entries, strict=True):
                 ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
                 writes.append(Modifiers(ttl_ms).expiring(cmd.Put(key, value)))
-            operation = cmd.Transact([], writes)
+            operation = cmd.Transact([], [*writes, *jobs])
         revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
@@ -438,9 +449,14 @@ class RequestHandler:
     def _export(self, request: msg.ExportRequest, left: float) -> Iterator[Answer]:
         run(self._node, Waiter.read_barrier, left)
         machine = self._node.machine
-        # Copy the keys and their deadlines together, in the node's thread, so that no command is applied in between.
-        pairs, leases, now = self._node.look(
-            lambda: (machine.pairs(), machine.coordination.leases.copy(), self._node.cluster_clock.now())
+        # Copy the keys, deadlines and jobs together, in the node's thread, so that no command is applied in between.
+        pairs, leases, rows, now = self._node.look(
+            lambda: (
+                machine.pairs(),
+                machine.coordination.leases.copy(),
+                machine.system_rows.copy(),
+                self._node.cluster_clock.now(),
+            )
         )
 
         def entries() -> Iterator[tuple[int, msg.EncodedEntry]]:
@@ -450,10 +466,22 @@ class RequestHandler:
                 deadline = leases.deadline(item.position)
                 if deadline is None or deadline > now:
                     ttl = None if deadline is None else (deadline - now) / 1000
-                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl)
+                    row = rows.get(f"job:{item.position}")
+                    job = None if row is None else details_of(decode_job(row), now)
+                    yield number, msg.EncodedEntry(item.key, self._plain(item.key, item.value), ttl, job)
 
         for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))
+
+    def _jobs(self, request: msg.ListJobsRequest, left: float) -> Iterator[Answer]:
+        run(self._node, Waiter.read_barrier, left)
+        now = self._node.cluster_clock.now()
+        entries = (
+            msg.EncodedEntry(item.key, self._plain(item.key, item.value), None, details_of(job, now))
+            for job, item in jobs_of(self._node, request.prefix, request.state)
+        )
+        for part in in_parts(entries, size_of, PIECE_BYTES):
+            yield msg.EntriesAnswer(request.id, part)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 
@@ -505,7 +533,7 @@ class RequestHandler:
 
 def size_of(entry: msg.EncodedEntry) -> int:
     """Return the approximate size of an entry in an answer, in bytes."""
-    return len(entry.key) + len(entry.value or b"") + 8
+    return entry.size + 8
 
 
 def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Iterator[list[T]]:

@@ -14,12 +14,15 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.command.formats.strict import exact_float, unique_members
 from replidict.command.formats.tagged import from_tagged, to_tagged
 from replidict.command.input_limits import TOO_DEEP, TOO_MANY_DIGITS, has_too_many_digits, is_cut_off
 from replidict.errors import EncodingError, brief
 from replidict.machine.codec import LABEL, decode, decode_key, value_of
+from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 
 MARK = "replidict_export"
@@ -39,8 +42,12 @@ def line_of(entry: msg.EncodedEntry) -> str:
         key, value = (to_tagged(decode(data)) for data in (entry.key, entry.value or b""))
     except EncodingError:  # this machine lacks a time zone, or a later release wrote the value
         key, value = ({"$msgpack": b64encode(data or b"").decode()} for data in (entry.key, entry.value))
-    line = {"key": key, "value": value}
-    return _write_json(line if entry.ttl is None else line | {"ttl": entry.ttl}) + "\n"
+    line: dict[str, object] = {"key": key, "value": value}
+    if entry.ttl is not None:
+        line["ttl"] = entry.ttl
+    if entry.job is not None and (job := msgspec.to_builtins(entry.job)):
+        line["job"] = job
+    return _write_json(line) + "\n"
 
 
 def from_line(line: str) -> Any:
@@ -66,6 +73,18 @@ def is_export(beginning: str) -> bool:
     return False
 
 
+def _job_of(key: object, fields: object) -> msg.JobDetails:
+    """Check the `job` of an entry, and return it. Raises `ValueError` if it is invalid."""
+    if not is_numbered(key):
+        raise ValueError("the key of a job must be a prefix and 16 digits")
+    try:
+        job = msgspec.convert(fields, msg.JobDetails)
+        msgspec.msgpack.encode(job)  # refuses surrogates
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise ValueError(f"its job is invalid: {error}") from error
+    return job
+
+
 def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
     """Read the numbered lines of a file for which `is_export` is true. Raises `InvalidFile`."""
     last: Any = END
@@ -82,15 +101,16 @@ def read_export(lines: Iterable[tuple[int, str]]) -> Iterator[FileEntry]:
                 raise InvalidFile("the end of the export before this line is missing. Export it again", number)
             if last in (BEGIN, END):  # a file may contain several exports in a row
                 continue
-            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl"}:
-                raise ValueError("an entry must have a key and a value, and may have a ttl")
+            if not {"key", "value"} <= last.keys() <= {"key", "value", "ttl", "job"}:
+                raise ValueError("an entry must have a key and a value, and may have a ttl and a job")
             ttl = last.get("ttl")
             if ttl is not None and not (type(ttl) in (int, float) and 0 < ttl < math.inf):
                 raise ValueError("ttl must be a number of seconds above 0")
+            job = _job_of(last["key"], last["job"]) if "job" in last else None
         except ValueError as error:
             raise InvalidFile(f"{error}: {brief(line)}", number) from error
         # An int may be too large for a float. The node shortens a ttl to its maximum anyway.
-        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)))
+        yield FileEntry(number, last["key"], last["value"], ttl and float(min(ttl, sys.float_info.max)), job)
     if last != END:
         raise InvalidFile(
             f"the end of the export is missing: its last line should be {json.dumps(END)}. Export it again", number

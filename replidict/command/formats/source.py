@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import IO, Any, NamedTuple
 
 from replidict.errors import brief, printable
+from replidict.protocol.client_messages import JobDetails
 
 CHUNK = 64 * 1024
 """How many bytes to read at a time."""
@@ -36,6 +37,7 @@ class FileEntry(NamedTuple):
     key: Any
     value: Any
     ttl: float | None = None
+    job: JobDetails | None = None
 
 
 class InvalidFile(Exception):

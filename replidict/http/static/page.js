@@ -25,6 +25,8 @@ function render(live) {
   members(live);
   charts(live);
   locks(live);
+  queues(live);
+  failedJobs(live);
   processes(status);
   elections(live.recent.elections);
 }
@@ -165,6 +167,22 @@ function locks({locks: held, status, now}) {
   show(byId("locks"), rows.length > 0);
   show(byId("locks-none"), rows.length === 0);
   setText(byId("locks-count"), status.locks > rows.length ? `the first ${rows.length} of ${count(status.locks)}` : "");
+}
+
+function queues({queues: shown, queue_count: total}) {
+  const rows = shown.map(({prefix, waiting, delayed, running, failed}) => {
+    return [prefix, count(waiting), count(delayed), count(running), [count(failed), failed ? "late" : ""]];
+  });
+  fillTable(byId("queues"), rows);
+  show(byId("queues-card"), rows.length > 0);
+  setText(byId("queues-count"), total > rows.length ? `the first ${rows.length} of ${count(total)}` : "");
+}
+
+function failedJobs({failed_jobs: shown, failed_job_count: total}) {
+  const rows = shown.map((job) => [job.prefix, String(job.number), count(job.attempts), [job.error || "–", "error"]]);
+  fillTable(byId("failed"), rows);
+  show(byId("failed-card"), rows.length > 0);
+  setText(byId("failed-count"), total > rows.length ? `${rows.length} of ${count(total)}` : "");
 }
 
 function processes({attached}) {

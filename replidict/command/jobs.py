@@ -1,0 +1,98 @@
+"""The command `jobs`."""
+
+from __future__ import annotations
+
+from typing import Literal, get_args
+
+import click
+
+from replidict.client import Client
+from replidict.command.literals import for_scripts, hint_at_prefix, shown, utf8
+from replidict.command.options import as_json_option, asking
+from replidict.command.output import Failure, print_json, print_result, print_table, shortened
+from replidict.errors import EncodingError
+from replidict.machine.codec import decode
+from replidict.machine.queues import DIGITS, JobState
+from replidict.protocol import client_messages as msg
+from replidict.protocol.peer_messages import NUMBER_MAX
+
+PREFIX_MAX = 1000
+NUMBER = click.IntRange(0, NUMBER_MAX)
+
+
+@click.command()
+@click.argument("prefix", type=utf8)
+@click.option(
+    "--state", type=click.Choice(get_args(JobState)), metavar="STATE",
+    help="Only waiting, delayed, running or failed jobs.",
+)  # fmt: skip
+@click.option("--retry", type=NUMBER, metavar="NUMBER", help="Make this failed job wait again.")
+@click.option("--cancel", type=NUMBER, metavar="NUMBER", help="Remove this job.")
+@as_json_option
+@asking
+def jobs(
+    client: Client, prefix: str, state: JobState | None, retry: int | None, cancel: int | None, as_json: bool
+) -> None:
+    """List, retry or cancel the jobs of a queue.
+
+    PREFIX is the prefix of the queue, such as mail/. If there is no job to retry or cancel, the exit status is 1.
+    """
+    if not 0 < len(prefix) <= PREFIX_MAX:
+        raise click.UsageError(f"PREFIX must have 1 to {PREFIX_MAX} characters")
+    if sum(option is not None for option in (state, retry, cancel)) > 1:
+        raise click.UsageError("give only one of --state, --retry and --cancel")
+    hint_at_prefix(prefix, prefix.rstrip("*"))
+    if retry is not None:
+        _change(client, prefix, retry, "retry", as_json)
+    elif cancel is not None:
+        _change(client, prefix, cancel, "cancel", as_json)
+    else:
+        _list(client, prefix, state, as_json)
+
+
+def _change(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
+    done = client.request(lambda i, t: msg.ChangeJobRequest(i, t, prefix, number, change), msg.ConditionAnswer).held
+    if done or as_json:
+        outcome = "is waiting again" if change == "retry" else "is cancelled"
+        print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
+    if not done:
+        raise Failure(f"the queue {prefix!r} has no {'failed ' * (change == 'retry')}job {number}")
+
+
+def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
+    parts = client.stream(lambda i, t: msg.ListJobsRequest(i, t, prefix, state), msg.EntriesAnswer)
+    found = [
+        (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
+        for part in parts
+        for entry in part.entries
+    ]
+    if as_json:
+        print_json({"jobs": [_for_scripts(*each) for each in found]})
+        return
+    rows = [
+        (number, job.state, job.attempts, job.priority, _text(job.unique), _value(value), _text(job.error))
+        for number, value, job in found
+    ]
+    print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
+
+
+def _for_scripts(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:
+    """Return the fields of `JobInfo`. If the value can't be shown, it is null, and `unshown` says why."""
+    fields: dict[str, object] = {"number": number, "value": None}
+    try:
+        fields["value"] = for_scripts(decode(value))
+    except (EncodingError, Failure) as error:
+        fields["unshown"] = str(error)
+    return fields | {name: getattr(job, name) for name in ("state", "attempts", "priority", "unique", "error")}
+
+
+def _value(data: bytes) -> str:
+    """Format a value for the table. A value that can't be decoded may be the very reason why its job has failed."""
+    try:
+        return shortened(shown(decode(data)), 40)
+    except EncodingError:
+        return "(can't be decoded here)"
+
+
+def _text(text: str | None) -> str | None:
+    return None if text is None else shortened(shown(text), 200)
