@@ -7,6 +7,7 @@ contains a key of the dict, but the prefix of each queue is a label.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, get_args, get_type_hints
 
 from prometheus_client import registry

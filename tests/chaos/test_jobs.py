@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos import jobs
+from tests.support.orders import check_orders
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +21,18 @@ def test_wrong_jobs_and_entries_are_found() -> None:
     assert jobs.check_stream({1: "a"}, {2: "a"}) and jobs.check_stream({1: "a"}, {1: "b"})
 
 
+def test_wrong_orders_are_found() -> None:
+    """The checker finds an order that is lost, not done or done twice, a job without an order, and wrong attempts."""
+    order, done, failed = {"orders/a": 1}, {"done/a/1": "a"}, (1, "a", "failed", 3)
+    assert check_orders(order | done, [], {"a"}, [("a", 1)]) == check_orders(order, [failed], {"a"}, []) == []
+    for content, left in (({}, []), (order, []), (order | done, [failed]), (order, [(1, "a", "failed", 2)])):
+        assert check_orders(content, left, {"a"}, [])
+    for started in ([("b", 1)], [("a", 4)], [("a", 1), ("a", 1)]):
+        assert check_orders(order | done, [], {"a"}, started)
+
+
 def test_jobs_are_done_once_while_nodes_die(tmp_path: Path) -> None:
-    """Every job is done exactly once, although a node and then the leader are killed."""
+    """Every job is done exactly once, although nodes are killed. A job that kills its workers fails."""
     found = jobs.run(tmp_path, seconds=0, seed=1, plan=["kill one", "kill the leader"])
     assert found["violations"] == [] and found["jobs"] > 0 and found["entries"] > 0
+    assert found["orders"] > 0 and found["failed"] > 0

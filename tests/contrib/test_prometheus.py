@@ -51,6 +51,17 @@ def test_the_figures_are_those_of_metrics(replidict_dict: Dict) -> None:
     assert [labels["role"] for labels, value in mine["replidict_role"][2] if value] == ["leader"]
 
 
+def test_each_queue_has_its_counts(replidict_dict: Dict) -> None:
+    """The prefix is a label, whatever it contains. A closed dict has no counts, but still has its other metrics."""
+    prefix = 'a "queue"\n/'
+    replidict_dict.queue(prefix).put("x", delay=3600)
+    assert collected(replidict_dict)["replidict_jobs"][2] == [
+        ({"queue": prefix, "state": state}, state == "delayed") for state in ("waiting", "delayed", "running", "failed")
+    ]
+    replidict_dict.close()
+    assert collected(replidict_dict)["replidict_jobs"][2] == []
+
+
 def test_a_wrong_argument_is_refused_at_once() -> None:
     """A wrong argument is refused when the collector is created, not when the metrics are collected."""
     path: Any = "data"

@@ -1,0 +1,221 @@
+"""Failed jobs, limits, unique names, transactions and destroying, on real nodes: embedded, shared and with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from replidict import HistoryLost, JobCounts, JobInfo, LeaseLost, ReplicatedDict, ReplidictError
+from replidict.machine.coordination import PIECE
+from tests.support.aio import in_a_loop
+from tests.support.clusters import wait_until
+
+
+@pytest.fixture(scope="module", params=[False, True], ids=["embedded", "shared"])
+def whole(request, tmp_path_factory):
+    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("jobs") / "n", timeout=60, share=request.param) as opened:
+        yield opened
+
+
+@pytest.fixture
+def d(whole, request):
+    """An empty part of the dict for each test."""
+    return whole.sub(f"{request.node.name}/")
+
+
+def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
+    """The job's new state shows as soon as its block has ended. A failed job is not counted, and frees its name."""
+    jobs = d.queue("q/", max_attempts=2)
+    assert [jobs.put("x", priority=3, unique="u") for _ in range(2)] == [1, 1]
+    jobs.get().give_back(count=False)
+    for attempt, state in ((1, "waiting"), (2, "failed")):
+        with pytest.raises(ValueError, match="no"), jobs.get():
+            raise ValueError(f"no {attempt}")
+        assert jobs.scan() == [JobInfo(1, "x", state, attempt, 3, "u", f"ValueError: no {attempt}")]
+    with pytest.raises(queue.Empty):
+        jobs.get(block=False)
+    assert len(jobs) == 0 and d.queues() == {"q/": JobCounts(waiting=0, delayed=0, running=0, failed=1)}
+    assert jobs.put("y", unique="u", delay=3600) == 2
+    assert [jobs.retry(number) for number in (1, 1, 2, 3)] == [True, False, False, False]
+    assert jobs.get().attempts == 1
+
+
+def test_any_error_can_be_stored(d):
+    """An error may be long, have lone surrogates, or not even have a text."""
+
+    class Odd(Exception):
+        def __str__(self):
+            raise RuntimeError
+
+    jobs = d.queue("q/")
+    for reason in ("x" * 10**6, "\udc80", Odd()):
+        jobs.put(0)
+        with jobs.get() as job:
+            job.fail(reason)
+    assert [job.error for job in jobs.scan("failed")] == ["x" * 1997 + "...", "\\udc80", "Odd"]
+    with pytest.raises(LeaseLost, match="was marked as failed before"):
+        job.done()
+
+
+def test_jobs_are_listed_by_state_and_in_pages(d):
+    """`scan` and `counts` agree, and every job can be cancelled."""
+    jobs = d.queue("q/")
+    for number in range(1, 9):
+        jobs.put(number, delay=3600 * (number == 5))
+    running = jobs.get()
+    for _ in range(3):
+        jobs.get().fail("no")
+    expected = {"waiting": [6, 7, 8], "delayed": [5], "running": [1], "failed": [2, 3, 4], None: [*range(1, 9)]}
+    assert jobs.counts() == (3, 1, 1, 3) and len(jobs) == 5
+    for state, numbers in expected.items():
+        assert [job.value for job in jobs.scan(state)] == numbers
+        assert [job.number for job in jobs.scan(state, after=2, limit=2)] == [n for n in numbers if n > 2][:2]
+    assert jobs.scan(limit=0) == []
+    assert [jobs.cancel(number) for number in range(10)] == [False, *[True] * 8, False]
+    assert running.lost.wait(60) and jobs.counts() == (0, 0, 0, 0) and not d
+    assert not d.queue("mistyped/").cancel(1) and list(d.queues()) == ["q/"]
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_slow_worker_loses_its_job(d, waits):
+    """The time limit applies although the process is alive, whether or not the worker had to wait for the job."""
+    jobs = d.queue("q/", max_attempts=1, time_limit=1)
+    with ThreadPoolExecutor(1) as pool:
+        if not waits:
+            jobs.put("x")
+        taken = pool.submit(jobs.get)
+        if waits:
+            wait_until(lambda: d._core.node.machine.coordination.queues.waiting, "it waits")
+            jobs.put("x")
+        job = taken.result(60)
+    assert job.lost.wait(60)
+    with pytest.raises(LeaseLost, match="time_limit"):
+        job.done()
+    assert "ran out of time" in jobs.scan("failed")[0].error
+
+
+def test_a_job_that_is_cancelled_before_its_commit_is_not_reported_as_done(d):
+    """The worker has called `done(t)`, but that is not why the job is gone."""
+    jobs = d.queue("q/")
+    jobs.put("x")
+    job = jobs.get()
+    with pytest.raises(LeaseLost), d.transaction() as t:
+        t["result"] = 1
+        job.done(t)
+        jobs.cancel(job.number)
+    assert job.lost.wait(60) and not d
+    with pytest.raises(LeaseLost, match="cancelled"):
+        job.done()
+
+
+def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
+    """A body that fails adds nothing, and one that runs three times adds its entries once, after imported ones."""
+    jobs, audit, runs = d.queue("q/"), d.stream("s/"), []
+    d["q/0000000000000004"] = "imported"
+
+    def place(t, fails):
+        runs.append(t.get("stock"))
+        assert (jobs.put("mail", t), audit.append("placed", t)) == (None, None)
+        if fails:
+            raise ZeroDivisionError
+        if len(runs) < 4:
+            d.increment("stock")
+
+    with pytest.raises(ZeroDivisionError):
+        d.transact(place, True)
+    d.transact(place, False)
+    assert len(runs) == 4 and audit.read() == [(1, "placed")]
+    assert [job[:2] for job in jobs.scan()] == [(4, "imported"), (5, "mail")]
+
+
+def test_forgetting_the_transaction_is_warned_of(d):
+    """The warning shows the right call, at the caller's line. Other threads, and later calls, get none."""
+    jobs, audit = d.queue("q/"), d.stream("s/")
+    with warnings.catch_warnings(record=True, action="always", category=UserWarning) as seen:
+        with d.transaction() as t, ThreadPoolExecutor(1) as pool:
+            assert (jobs.put(1), audit.append(1), pool.submit(jobs.put, 2).result()) == (1, 1, 2)
+        jobs.put(3)
+    assert [(each.filename, str(each.message).partition("write ")[2]) for each in seen] == [
+        (__file__, f"{method}(value, t), without await") for method in ("put", "append")
+    ]
+    with pytest.raises(ReplidictError, match="has ended"):
+        jobs.put(4, t)
+
+
+def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
+    """Each command removes at most a piece. Other keys under the prefix stay, and numbers start at 1 again."""
+    jobs, audit, machine = d.queue("q/"), d.stream("s/"), d._core.node.machine
+    d["q/settings"] = 1
+    rows = set(machine.system_rows)
+    with d.transaction() as t:
+        for number in range(2 * PIECE + 1):
+            jobs.put(number, t, unique=str(number), delay=3600 * (number % 2))
+            audit.append(number, t)
+    jobs.get().fail("no")
+    running = jobs.get()
+    with pytest.raises(ReplidictError, match="are a queue, not a stream"):
+        d.stream("q/").destroy()
+    with d.watch(prefix="q/") as changes:
+        jobs.destroy()
+        assert [len(changes.next(60).events) for _ in range(3)] == [PIECE, PIECE, 1]
+    audit.destroy()
+    assert running.lost.wait(60) and d.pop("q/settings") == 1 and not d and not d.queues()
+    assert not [name for name in set(machine.system_rows) - rows if name.startswith(("job:", "series:"))]
+    assert (jobs.put("x", unique="1"), audit.append("x")) == (1, 1)
+
+
+def test_a_follower_notices_that_its_stream_was_destroyed(d):
+    """Otherwise it would skip the first entries of the next stream."""
+    audit = d.stream("s/")
+    audit.append("old")
+    with audit.follow() as entries:
+        audit.destroy()
+        audit.append("first"), audit.append("second")
+        with pytest.raises(HistoryLost, match="was destroyed"):
+            entries.next(60)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        lambda d: d.queue("q/", max_attempts=0),
+        lambda d: d.queue("q/", max_attempts=True),
+        lambda d: d.queue("q/", time_limit=0),
+        lambda d: d.queue("q/", time_limit=float("nan")),
+        lambda d: d.queue("q/").put(1, unique=7),
+        lambda d: d.queue("q/").put(1, unique=""),
+        lambda d: d.queue("q/").scan("done"),
+        lambda d: d.queue("q/").retry("1"),
+    ],
+)
+def test_wrong_arguments_are_named(whole, wrong):
+    """The error says what the argument must be."""
+    with pytest.raises(ValueError, match="must be"):
+        wrong(whole)
+
+
+@in_a_loop
+async def test_coroutines_have_the_same(d):
+    """`get` can run in a task, and calls with a transaction are not awaited."""
+    jobs, audit = d.aio.queue("q/", max_attempts=1), d.aio.stream("s/")
+    cancelled = asyncio.create_task(jobs.get())
+    cancelled.cancel()
+    waiting = asyncio.create_task(jobs.get())
+    async with d.aio.transaction() as t:
+        assert (jobs.put("x", t), audit.append("x", t)) == (None, None)
+        with pytest.warns(UserWarning, match="without await"):
+            await audit.append("at once")
+    with pytest.raises(KeyError):
+        async with await waiting:
+            raise KeyError("k")
+    assert jobs.scan("failed")[0].error == "KeyError: 'k'" and await jobs.retry(1) and cancelled.cancelled()
+    await (await jobs.get()).give_back(count=False)
+    await (await jobs.get()).fail("no")
+    assert jobs.counts().failed == 1 and await jobs.cancel(1)
+    await jobs.destroy(), await audit.destroy()
+    assert not d and not d.aio.queues()

@@ -1,0 +1,65 @@
+"""The command `jobs`, and jobs in an export."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from replidict.command.formats.exports import BEGIN, END
+from tests.support.clusters import cluster
+from tests.support.command import out, run
+
+
+@pytest.fixture
+def node(tmp_path):
+    """A node whose queue has a failed, a plain and a delayed job."""
+    with cluster(tmp_path / "node", 1, timeout=30) as (found,):
+        jobs = found.queue("q/")
+        jobs.put("bad", unique="u"), jobs.put("plain"), jobs.put({"to": "ann"}, priority=-2, delay=86_400, unique="v")
+        jobs.get().fail("two\nlines\x1b[31m")
+        yield found
+
+
+def test_jobs_are_listed_retried_and_cancelled(node):
+    """An error stays on its line, and can't control the terminal. A job that is not there is a failure."""
+    lines = out(node, "jobs", "q/").splitlines()
+    assert [line.split()[:2] for line in lines[1:]] == [["1", "failed"], ["2", "waiting"], ["3", "delayed"]]
+    assert all(line.isprintable() for line in lines)
+    listed = json.loads(out(node, "jobs", "q/", "--state", "failed", "--json"))
+    assert listed == {"jobs": [node.queue("q/").scan("failed")[0]._asdict()]}
+    assert out(node, "jobs", "q/", "--retry", "1") == "job 1 of 'q/' is waiting again\n"
+    assert json.loads(out(node, "jobs", "q/", "--cancel", "3", "--json")) == {"done": True}
+    assert node.queue("q/").counts() == (2, 0, 0, 0)
+    for option, number in (("--retry", "1"), ("--cancel", "3")):
+        refused = run(node, "jobs", "q/", option, number)
+        assert refused.exit_code == 1 and f"job {number}" in refused.stderr
+    assert run(node, "jobs", "q/", "--retry", "1", "--cancel", "2").exit_code == 2
+    node.stream("s/").append(1)
+    assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
+
+
+def test_an_export_keeps_the_state_of_each_job(node, tmp_path):
+    """Only a running job changes: it waits again. Importing twice is the same as importing once."""
+    jobs = node.queue("q/")
+    jobs.put("running", priority=-1)
+    with jobs.get():
+        exported, expected = run(node, "export").stdout_bytes, jobs.scan()
+    expected[3] = expected[3]._replace(state="waiting")
+    lines = [json.loads(line) for line in exported.splitlines()]
+    assert "job" not in lines[2] and 86_000 < lines[3]["job"]["delay"] < 86_401
+    with cluster(tmp_path / "other", 1, timeout=30) as (other,):
+        for _ in range(2):
+            out(other, "import", "-", "--prefix", "x/", given=exported)
+            assert other.queue("x/q/").scan() == expected
+        assert [other.queue("x/q/").put(0, unique=name) for name in "vu"] == [3, 5]
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"key": "k"}, *({"job": job} for job in ([], {"state": "done"}, {"delay": -1}, {"error": "\udc80"}))]
+)
+def test_an_invalid_job_is_refused_with_its_line(node, wrong):
+    """Nothing is imported."""
+    entry = {"key": "r/0000000000000001", "value": 1, "job": {"priority": 1}} | wrong
+    refused = run(node, "import", "-", given="\n".join(map(json.dumps, (BEGIN, entry, END))).encode())
+    assert refused.exit_code == 1 and "line 2" in refused.stderr and len(node) == 3
