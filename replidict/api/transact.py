@@ -23,7 +23,7 @@ from typing import Any, Self
 
 from replidict.api.core import DictCore
 from replidict.api.locks import Held, acquire, withdraw
-from replidict.api.transaction import Transaction, TransactionState, conflict
+from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
 from replidict.errors import brief
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.calls import rounded
@@ -72,6 +72,8 @@ class Body:
         return self._reads.changed or []
 
     def __enter__(self) -> Self:
+        self._outer = running_body.get()
+        running_body.set(self.state)
         return self
 
     def may_be_stale(self) -> bool:
@@ -90,6 +92,8 @@ class Body:
             raise Changed
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if running_body.get() is self.state:  # otherwise the body is ending in another context
+            running_body.set(self._outer)
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()

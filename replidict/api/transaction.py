@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import (
     Callable,
     Hashable,
@@ -14,6 +15,7 @@ from collections.abc import (
     Reversible,
     Sequence,
 )
+from contextvars import ContextVar
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeGuard, overload
 
@@ -40,6 +42,7 @@ from replidict.node.calls import Prepared
 from replidict.node.keyspace import Keyspace
 from replidict.node.local_node import LocalNode
 from replidict.node.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
+from replidict.node.queues import adopting
 from replidict.node.read_set import ReadSet
 from replidict.node.value_codec import ValueCodec
 from replidict.node.waiting import Steps, Waiter
@@ -201,7 +204,7 @@ class Commit:
         size, most = len(cmd.encode(operation)), self._options.max_command_bytes
         if len(operation.writes) == 1:  # as for `set`, the value of a single write does not count towards the limit
             [write] = operation.writes
-            most += len(getattr(write.operation if isinstance(write, cmd.Expiring) else write, "value", b""))
+            most += sum(map(len, write.stored_values()))
         if size > most:
             raise EncodingError(
                 f"this transaction has {size} bytes, encoded, more than the {self._options.max_command_bytes} "
@@ -246,6 +249,8 @@ class TransactionState:
         self.reads, self.writes = ReadSet(self.keyspace), OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
+        self.entries: list[cmd.Append | cmd.PutJob] = []
+        """The jobs and stream entries that the commit adds."""
         self.afterwards: list[Callable[[], object]] = []
         """The functions to call when the transaction has committed or failed."""
         self.cleared = False
@@ -258,20 +263,12 @@ class TransactionState:
     @property
     def has_writes(self) -> bool:
         """Whether there is anything to commit."""
-        return bool(self.writes or self.jobs or self.cleared)
+        return bool(self.writes or self.jobs or self.entries or self.cleared)
 
     def check_open(self) -> None:
         """Raise `ReplidictError` if the transaction has ended."""
         if self.over:
             raise ReplidictError("this transaction has ended: use the dict itself, or begin another one")
-
-    def finish_job(self, node: LocalNode, job: cmd.FinishJob) -> None:
-        """Make the commit remove a job from its queue. `node` is the node from which the job was taken. Raises
-        `ReplidictError` if the transaction has ended, or if it belongs to another node."""
-        self.check_open()
-        if self.node is not node:
-            raise ReplidictError("the transaction and the job belong to different dicts: nothing was done")
-        self.jobs.append(job)
 
     def end(self) -> None:
         """Record that the transaction has committed or failed."""
@@ -285,6 +282,7 @@ class TransactionState:
         commit.checks = self.reads.checks
         commit.whole = self.reads.revision if self.reads.whole else None
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
+        commit.writes += map(cmd.Enqueue, self.entries)
         return commit
 
     def commit(
@@ -301,6 +299,8 @@ class TransactionState:
             if reads.changed is not None or (has_writes and reads.stale()):
                 raise conflict(reads.changed or [])
             if has_writes:
+                for prefix, jobs in {each.prefix: isinstance(each, cmd.PutJob) for each in self.entries}.items():
+                    yield from adopting(waiter, prefix, jobs, seconds)
                 before(reads.keys)
                 self.revision = yield from self.command().send(waiter, seconds, fence)
             else:
@@ -707,6 +707,36 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             # The state machine can't convert the stored number to a type, so it gets the sum.
             self._write(full_key, cmd.Rewrite(operation.key, data) if is_typed else operation, data)
         return total if self._codec.converter is None else self[key]
+
+
+def state_of(t: object, node: LocalNode, call: str, timeout: float | None = None) -> TransactionState:
+    """Check the transaction that was passed to a job, queue or stream of this node, and return its state. `call` shows
+    how the method is called."""
+    if not isinstance(t, Transaction):
+        raise TypeError(f"{brief(t)} is not a transaction: use `with d.transaction() as t:`, and in it {call}")
+    if timeout is not None:
+        raise ValueError(f"timeout={brief(timeout)}: {call} does not wait, so give the timeout to the transaction")
+    state = t._state
+    state.check_open()
+    if state.node is not node:
+        raise ReplidictError(f"{call} was given a transaction of another dict: nothing was done")
+    return state
+
+
+running_body: ContextVar[TransactionState | None] = ContextVar("replidict.running_body", default=None)
+"""The transaction whose body this thread or task is running. A task inherits it, so it may have ended."""
+
+
+def warn_if_in_body(node: LocalNode, method: str) -> None:
+    """Warn the caller of `put` or `append` if it is in the body of a transaction, but has not passed it."""
+    state = running_body.get()
+    if state is not None and not state.over and state.node is node:
+        warnings.warn(
+            f"{method}() in the body of a transaction takes effect at once, even if the transaction fails, and again "
+            f"each time the body runs. To make it part of the transaction t, write {method}(value, t), without await",
+            UserWarning,
+            stacklevel=3,
+        )
 
 
 def check_page(prefix: object, after: object, limit: object) -> None:

@@ -687,6 +687,8 @@ class RaiseLevel(_Command, frozen=True, tag=5):
     """
 
     level: int
+    identity: str = ""
+    """If not empty, the cluster's random identity from this entry on. It is stored only if the level rises."""
 
 
 class Tick(_Command, frozen=True, tag=6):

@@ -173,8 +173,8 @@ class StateMachine(KeyMap):
                         del self.sessions[oldest]
                         self._changes.sessions[oldest] = None
                     outcome = SessionOpened(nonce, index)
-                case cmd.RaiseLevel(level):
-                    self._raise_level(level)
+                case cmd.RaiseLevel(level, identity):
+                    self._raise_level(level, identity)
                 case cmd.Tick() as tick:
                     self.coordination.tick(tick)
                     self._show_hidden()
@@ -221,7 +221,7 @@ class StateMachine(KeyMap):
             self.readable = self.items
         self._note((key, self.items[key].key, True) for key in keys if key in self.items)
 
-    def _raise_level(self, level: int) -> None:
+    def _raise_level(self, level: int, identity: str) -> None:
         if level > LEVEL:
             raise StorageError(
                 f"the cluster has gone on to feature level {level}, and this release of replidict knows {LEVEL}: "
@@ -235,6 +235,8 @@ class StateMachine(KeyMap):
             self.level = level
             self.coordination.use_level(level)
             self._changes.system_rows["level"] = _LEVEL_BYTES(level)
+            if identity:
+                self._changes.system_rows["identity"] = identity.encode()
 
     def _apply_batch(self, index: int, batch: cmd.Batch) -> list[cmd.Result] | Refusal:
         session = self.sessions.get(batch.session)
