@@ -16,6 +16,7 @@ from replidict.command.cluster import add, bench, break_lock, locks, members, re
 from replidict.command.disk import backup, inspect_node, recover, restore
 from replidict.command.export import export
 from replidict.command.import_file import import_file
+from replidict.command.jobs import jobs
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
 from replidict.command.options import PATH, Protection, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
@@ -157,8 +158,8 @@ def main(ctx: click.Context) -> None:
 
 
 _COMMANDS: Sequence[click.Command] = [
-    serve, status, get, set_value, increment, delete, keys, watch, export, import_file, locks, break_lock, members, add,
-    remove, transfer, backup, restore, recover, inspect_node, bench,
+    serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, locks, break_lock,
+    members, add, remove, transfer, backup, restore, recover, inspect_node, bench,
 ]  # fmt: skip
 for _command in _COMMANDS:
     assert _command.callback is not None

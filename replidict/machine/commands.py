@@ -13,6 +13,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import ClassVar, TypeAlias
 
 import msgspec
@@ -436,7 +437,8 @@ class Transact(_Operation, frozen=True, tag=30):
 
     @override
     def needed_level(self) -> int:
-        return max(kind.level for kind in {Transact, *map(type, self.writes)})
+        levels: set[int] = {self.level, *map(attrgetter("level"), self.writes)}
+        return max(levels)
 
     @override
     def needs_time(self) -> bool:

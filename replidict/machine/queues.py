@@ -194,7 +194,7 @@ class JobRecord(msgspec.Struct, array_like=True, gc=False):
 decode_job = msgspec.msgpack.Decoder(JobRecord).decode
 
 
-class Waiting(msgspec.Struct, array_like=True, omit_defaults=True):
+class Waiting(msgspec.Struct, array_like=True):
     """A request that waits for a job under `prefix`. Requests with a lower `turn` have waited longer."""
 
     prefix: str
@@ -202,6 +202,10 @@ class Waiting(msgspec.Struct, array_like=True, omit_defaults=True):
     turn: int
     limited: bool = False
     """Whether the worker has limits (rule 6)."""
+
+    def row(self) -> bytes:
+        """Return the request's row. The field of level 4 is left out unless it is used (rule 7)."""
+        return _pack(self if self.limited else (self.prefix, self.lease, self.turn))
 
 
 class JobIndex(msgspec.Struct):
@@ -623,8 +627,10 @@ class QueueTable:
 
     def row(self, kind: str, name: str) -> bytes | None:
         """Return a row, or None if there is no such series or waiting request."""
-        found = self.series.get(name) if kind == "series" else self.waiting.get(int(name))
-        return None if found is None else _pack(found)
+        if kind == "series":
+            return _pack(self.series[name]) if name in self.series else None
+        waiting = self.waiting.get(int(name))
+        return None if waiting is None else waiting.row()
 
     def changed_jobs(self) -> dict[str, bytes | None]:
         """Return the rows of `dirty_jobs`, by name, with None for each job that was removed or needs no row."""
