@@ -79,6 +79,11 @@ CHANGING = {
 change may have been made."""
 
 
+def _is_changing(context: click.Context) -> bool:
+    """Whether this command is one of `CHANGING`, or `jobs` with an option that changes a job."""
+    return context.info_name in CHANGING or any(context.params.get(name) is not None for name in ("retry", "cancel"))
+
+
 class Failure(click.ClickException):
     """Ends the command with a message and an exit status."""
 
@@ -98,7 +103,7 @@ def errors_as_messages() -> Iterator[None]:
         raise Failure(_with_flags(str(error)), status) from error
     except OSError as error:
         context = click.get_current_context(silent=True)
-        changing = context is not None and context.info_name in CHANGING
+        changing = context is not None and _is_changing(context)
         if error.errno == errno.EPIPE and not changing:  # click exits silently
             raise
         why = f"{error.filename or 'standard output'}: {error.strerror or error}"
