@@ -16,16 +16,21 @@ from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
 
 
-@pytest.fixture(scope="module", params=[False, True], ids=["embedded", "shared"])
-def whole(request, tmp_path_factory):
-    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("jobs") / "n", timeout=60, share=request.param) as opened:
-        yield opened
+@pytest.fixture(scope="module")
+def dicts(tmp_path_factory):
+    root = tmp_path_factory.mktemp("jobs")
+    with (
+        ReplicatedDict[Any, Any](root / "embedded", timeout=60) as embedded,
+        ReplicatedDict[Any, Any](root / "shared", timeout=60, share=True) as shared,
+    ):
+        shared.wait_ready(60)
+        yield {"embedded": embedded, "shared": shared}
 
 
-@pytest.fixture
-def d(whole, request):
-    """An empty part of the dict for each test."""
-    return whole.sub(f"{request.node.name}/")
+@pytest.fixture(params=["embedded", "shared"])
+def d(dicts, request):
+    """An empty part of a dict for each test."""
+    return dicts[request.param].sub(f"{request.node.name}/")
 
 
 def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
@@ -42,7 +47,8 @@ def test_a_job_that_keeps_raising_fails_and_can_be_retried(d):
     assert len(jobs) == 0 and d.queues() == {"q/": JobCounts(waiting=0, delayed=0, running=0, failed=1)}
     assert jobs.put("y", unique="u", delay=3600) == 2
     assert [jobs.retry(number) for number in (1, 1, 2, 3)] == [True, False, False, False]
-    assert jobs.get().attempts == 1
+    with jobs.get() as job:
+        assert job.attempts == 1
 
 
 def test_any_error_can_be_stored(d):
@@ -193,10 +199,10 @@ def test_a_follower_notices_that_its_stream_was_destroyed(d):
         lambda d: d.queue("q/").retry("1"),
     ],
 )
-def test_wrong_arguments_are_named(whole, wrong):
+def test_wrong_arguments_are_named(dicts, wrong):
     """The error says what the argument must be."""
     with pytest.raises(ValueError, match="must be"):
-        wrong(whole)
+        wrong(dicts["embedded"])
 
 
 @in_a_loop
