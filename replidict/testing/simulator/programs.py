@@ -76,7 +76,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     def __init__(self, node: RaftNode) -> None:
         self._use(_SimulatedCore(_SimulatedHost(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
 
-    set = submit = transaction = transact = lease = lock = semaphore = queue = run_as_leader = watch = _waits
+    set = submit = transaction = transact = lease = lock = semaphore = run_as_leader = watch = _waits
     barrier = wait_ready = members = add_peer = remove_peer = transfer_leadership = backup = close = _waits
 
     @override
