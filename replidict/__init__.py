@@ -6,7 +6,7 @@ from replidict.api import pickles as _pickles  # noqa: F401 -- imported for its 
 from replidict.api.leadership import Leadership
 from replidict.api.leases import Lease
 from replidict.api.locks import Held, Lock, Semaphore
-from replidict.api.queues import Job, Queue
+from replidict.api.queues import Job, JobCounts, JobInfo, Queue
 from replidict.api.registrations import Registration
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.api.streams import Entry, Following, Stream
@@ -52,6 +52,8 @@ __all__ = [
     "HistoryLost",
     "Held",
     "Job",
+    "JobCounts",
+    "JobInfo",
     "Leadership",
     "Lease",
     "LeaseLost",

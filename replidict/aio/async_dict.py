@@ -35,6 +35,7 @@ from replidict.api.locks import (
     lock_spec,
     permit_spec,
 )
+from replidict.api.queues import JobCounts, all_counts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Commit, Transaction, conflict
@@ -548,16 +549,60 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return Stream(self._for_entries(prefix, type), prefix, keep)
 
     @overload
-    def queue(self, prefix: str, *, type: None = None, ttl: float = ...) -> Queue[V]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: None = None,
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[V]: ...
     @overload
-    def queue(self, prefix: str, *, type: type[T], ttl: float = ...) -> Queue[T]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: type[T],
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[T]: ...
     @overload
-    def queue(self, prefix: str, *, type: TypeForm[T], ttl: float = ...) -> Queue[T]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: TypeForm[T],
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[T]: ...
     @overload
-    def queue(self, prefix: str, *, type: object, ttl: float = ...) -> Queue[Any]: ...
-    def queue(self, prefix: str, *, type: Any = None, ttl: float = 10.0) -> Queue[Any]:
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: object,
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[Any]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: Any = None,
+        ttl: float = 10.0,
+        max_attempts: int | None = None,
+        time_limit: float | None = None,
+    ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
-        return Queue(self._for_entries(prefix, type), prefix, ttl)
+        return Queue(self._for_entries(prefix, type), prefix, ttl, max_attempts, time_limit)
+
+    def queues(self, *, timeout: float | None = None) -> dict[str, JobCounts]:
+        """Return the counts of all queues, by prefix. See `ReplicatedDict.queues`."""
+        return all_counts(self._core, timeout)
 
     def _for_entries(self, prefix: str, kind: Any) -> AsyncDict[Any, Any]:
         return self.sync._for_entries(prefix, kind).aio

@@ -147,7 +147,9 @@ class Queue(BaseQueue[V]):
         newsletter
     """
 
-    def __init__(self, d: HasDriver[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None) -> None:
+    def __init__(
+        self, d: HasDriver[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None
+    ) -> None:
         super().__init__(d, prefix, ttl, max_attempts, time_limit)
         self._driver = d._driver
 

@@ -10,6 +10,7 @@ import re
 import sys
 from typing import get_type_hints
 
+from replidict.api.queues import JobCounts, JobInfo
 from replidict.api.streams import Entry
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event
@@ -30,7 +31,7 @@ def _move_to_package(kind: type) -> None:
     kind.__module__ = "replidict"
 
 
-for _kind in (Backup, Change, Entry, Event, LockInfo, Member, Options, Status, TLS, Versioned):
+for _kind in (Backup, Change, Entry, Event, JobCounts, JobInfo, LockInfo, Member, Options, Status, TLS, Versioned):
     _move_to_package(_kind)
 
 # Old pickles name modules that no longer exist: `views` and `backup` in release 0.1.0, the other two in 0.2.0.

@@ -213,7 +213,9 @@ class BaseJob(Unpicklable, Generic[V]):
         self._sent = sent if sent in (GIVEN_BACK, FAILED) else how
         request.finishing = True  # keeps the node from reporting the job as lost when it ends
         try:
-            result = yield from waiter.write(Prepared(operation, ERROR_MAX if how == FAILED else 64), self._core.timeout)
+            result = yield from waiter.write(
+                Prepared(operation, ERROR_MAX if how == FAILED else 64), self._core.timeout
+            )
         except LeaseLost:
             result = None
         except NotCommitted:
@@ -357,7 +359,9 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     _instead = "open the directory there with share=True, and call queue() there"
 
-    def __init__(self, d: HasCore[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None) -> None:
+    def __init__(
+        self, d: HasCore[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None
+    ) -> None:
         """Raises `ValueError` for invalid arguments."""
         core = d._core
         self._core, self._prefix = core, core.keyspace.full_prefix(text_of(prefix, "prefix", 1))

@@ -38,7 +38,7 @@ from replidict.api.locks import (
     lock_spec,
     permit_spec,
 )
-from replidict.api.queues import Queue
+from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
@@ -1318,23 +1318,66 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return Stream(self._for_entries(prefix, type), prefix, keep)
 
     @overload
-    def queue(self, prefix: str, *, type: None = None, ttl: float = ...) -> Queue[V]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: None = None,
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[V]: ...
     @overload
-    def queue(self, prefix: str, *, type: type[T], ttl: float = ...) -> Queue[T]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: type[T],
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[T]: ...
     @overload
-    def queue(self, prefix: str, *, type: TypeForm[T], ttl: float = ...) -> Queue[T]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: TypeForm[T],
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[T]: ...
     @overload
-    def queue(self, prefix: str, *, type: object, ttl: float = ...) -> Queue[Any]: ...
-    def queue(self, prefix: str, *, type: Any = None, ttl: float = 10.0) -> Queue[Any]:
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: object,
+        ttl: float = ...,
+        max_attempts: int | None = ...,
+        time_limit: float | None = ...,
+    ) -> Queue[Any]: ...
+    def queue(
+        self,
+        prefix: str,
+        *,
+        type: Any = None,
+        ttl: float = 10.0,
+        max_attempts: int | None = None,
+        time_limit: float | None = None,
+    ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node.
 
         Args:
             prefix: The prefix of the jobs' keys, such as "thumbnails/".
             type: The type of the values, as for `sub`.
             ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
+            max_attempts: After this many attempts, a job has failed. None means no limit.
+            time_limit: Seconds after which a worker loses its job, even if it is alive. None means no limit. Like
+                `ttl` and `max_attempts`, this applies to the jobs that are taken with this object.
 
         Returns:
-            A `Queue`, with `put`, `get` and `len`.
+            A `Queue`, with `put`, `get`, `counts`, `scan`, `retry`, `cancel`, `destroy` and `len`.
 
         Raises:
             ValueError: An argument is invalid.
@@ -1350,7 +1393,25 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> len(jobs)
             0
         """
-        return Queue(self._for_entries(prefix, type), prefix, ttl)
+        return Queue(self._for_entries(prefix, type), prefix, ttl, max_attempts, time_limit)
+
+    def queues(self, *, timeout: float | None = None) -> dict[str, JobCounts]:
+        """Return the counts of all queues in this node's copy, sorted by prefix. A sub-dict has only its own queues.
+
+        Args:
+            timeout: Seconds to wait if the copy can't be read yet, or None for the dict's timeout.
+
+        Raises:
+            ReadTimeout: The copy can't be read yet.
+            ClosedError, StorageError: The node has stopped.
+
+        Example:
+            >>> d.queue("mails/").put("welcome")
+            1
+            >>> d.queues()
+            {'mails/': JobCounts(waiting=1, delayed=0, running=0, failed=0)}
+        """
+        return all_counts(self._core, timeout)
 
     def _for_entries(self, prefix: str, kind: Any) -> ReplicatedDict[Any, Any]:
         """Return the dict through which a queue or a stream converts its values."""

@@ -101,15 +101,15 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
         seen, series = self._series, self._node.machine.coordination.queues.series.get(self.prefix)
-        if seen is not None and (self.position or seen.last):
-            if series is None or series.last < seen.last or seen.since not in (0, series.since):
-                raise HistoryLost(
-                    f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
-                    "follow(after=0)",
-                    self._oldest(),
-                    last_of(self._node, self.prefix),
-                )
-        self._series = series
+        if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
+            self._series = series
+            return
+        raise HistoryLost(
+            f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
+            "follow(after=0)",
+            self._oldest(),
+            last_of(self._node, self.prefix),
+        )
 
     def _next(self) -> Entry[V] | None:
         number = self.position + 1

@@ -136,6 +136,9 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.T
     checks, writes = list(asked.checks), list[cmd.Write]()
     so_far: dict[Hashable, bytes | None] = {}
     for each in asked.writes:
+        if isinstance(each, cmd.Enqueue | cmd.ImportJob):
+            writes.append(each)
+            continue
         write = each.operation if isinstance(each, cmd.Expiring) else each
         where = canonical_key(write.key)
         if isinstance(write, cmd.Increment):

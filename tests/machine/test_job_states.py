@@ -164,7 +164,7 @@ OPERATIONS = st.one_of(
     st.builds(take, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
     st.builds(cmd.TakeJob, st.just(Q), REQUESTS, st.just(1), st.booleans()),
     st.builds(cmd.StartJob, REQUESTS, st.integers(0, 2), st.sampled_from([0, 5])),
-    st.builds(cmd.EndAttempt, REQUESTS, st.sampled_from([None, 0, 5, UNSEEN]), st.just("e"), st.booleans(), st.booleans()),
+    st.builds(cmd.EndAttempt, REQUESTS, st.sampled_from([None, 0, 5, UNSEEN]), st.just("e"), *[st.booleans()] * 2),
     st.builds(cmd.FinishJob, KEYS, REQUESTS),
     st.builds(transaction, ENTRIES, ENTRIES, writes=st.lists(st.builds(cmd.FinishJob, KEYS, REQUESTS), max_size=2)),
     st.builds(cmd.RetryJob, st.just(Q), NUMBERS),

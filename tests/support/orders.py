@@ -35,8 +35,8 @@ def fulfil(t, job):
 
 
 def check_orders(content, left, acknowledged, started):
-    """Return what is wrong at the end. `left` has a `JobInfo` for each job in the queue, `acknowledged` the names of the
-    orders whose transaction returned, and `started` the name and attempt of each job that a worker saw."""
+    """Return what is wrong at the end. `left` has a `JobInfo` for each job in the queue, `acknowledged` the names of
+    the orders whose transaction returned, and `started` the name and attempt of each job that a worker saw."""
     orders = {key.removeprefix("orders/") for key in content if key.startswith("orders/")}
     ends = Counter(name for key, name in content.items() if key.startswith("done/"))
     ends.update(name for _, name, *_ in left)
