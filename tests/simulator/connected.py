@@ -1,0 +1,213 @@
+"""Connected processes in the simulator: the real `NetworkLink` and `ConnectedProcesses`, over simulated connections.
+
+Rules:
+
+1. Each process has a clock with its own speed and offset, and a name on the network, so `Network.block` applies to it.
+2. Frames arrive in order, after a delay. In a blocked direction they wait, as with TCP. A paused receiver finds them
+   when it resumes.
+3. If a node's process ends, its connections are closed. If its machine loses power, they just go silent.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from replidict.errors import ReplidictError, StorageError
+from replidict.machine.codec import DEFAULT_CODEC
+from replidict.node.admin import ClusterAdmin
+from replidict.node.attached_copy import AttachedCopy
+from replidict.node.network_link import NetworkLink
+from replidict.options import Options
+from replidict.server.connected_processes import ConnectedProcesses
+from replidict.testing.simulator.loop import Timer
+from replidict.testing.simulator.machine import Machine, World
+from replidict.transport.framing import WireError
+
+FULL_FRAMES = 50
+RETRANSMIT_AFTER = 0.05
+
+
+class SimulatedEnd:
+    """One end of a connection. `run` has its owner call a function in its next step."""
+
+    other: SimulatedEnd
+
+    def __init__(
+        self, world: World, rng: random.Random, name: str, clock: Callable[[], float], run: Callable[..., object]
+    ) -> None:
+        self._world, self._rng, self.name, self._clock, self.run = world, rng, name, clock, run
+        self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
+        self.unread = 0
+        self._in_flight: deque[Callable[[], None]] = deque()
+        self.listen(lambda body: None, lambda: None)
+
+    @property
+    def remote(self) -> str:
+        return self.other.name
+
+    @property
+    def full(self) -> bool:
+        return self.unread >= FULL_FRAMES
+
+    def listen(self, on_message: Callable[[bytearray], None], on_activity: Callable[[], None]) -> None:
+        self._on_message, self._on_activity = on_message, on_activity
+
+    def is_open(self) -> bool:
+        if self.dead:
+            raise ReplidictError(self.why)
+        return self.opened
+
+    def send(self, body: bytes) -> None:
+        if not self.dead:
+            self.unread += 1
+            self.post(partial(self.other._receive, bytearray(body)))
+
+    def close(self, why: str = "closed") -> None:
+        if not self.dead:
+            self.dead, self.why = True, why
+            self._on_activity()
+            self.post(partial(self.other.close, "the other side closed it"))
+
+    def post(self, event: Callable[[], None]) -> None:
+        """Have the owner of the other end call a function, after everything that was posted before (rule 2)."""
+        self._in_flight.append(event)
+        self._world.loop.after(self._rng.uniform(0.0002, 0.01), self._arrive)
+
+    def _arrive(self) -> None:
+        if self._world.network.blocked[self.name, self.other.name]:
+            if not self.other.dead and not self.dead:
+                self._world.loop.after(RETRANSMIT_AFTER, self._arrive)
+        else:
+            self.other.run(self._in_flight.popleft())
+
+    def _receive(self, body: bytearray) -> None:
+        was_full = self.other.full
+        self.other.unread -= 1
+        if was_full:
+            self.other.run(self.other._on_activity)
+        if not self.dead:
+            self.received_at = self._clock()
+            try:
+                self._on_message(body)
+            except WireError as error:
+                self.close(error.text)
+
+
+class Listeners:
+    """Lets every machine of a cluster accept connected processes. Create this before the cluster starts."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.serving: dict[str, ConnectedProcesses] = {}
+        self.ends: dict[str, list[SimulatedEnd]] = {address: [] for address in world.machines}
+        for machine in world.machines.values():
+            machine.on_start.append(partial(self._started, machine))
+            machine.on_end.append(partial(self._ended, machine))
+
+    def _started(self, machine: Machine) -> None:
+        assert machine.node is not None
+        self.serving[machine.address] = ConnectedProcesses(machine.node, ClusterAdmin(machine.node, None))
+
+    def _ended(self, machine: Machine) -> None:
+        ends, self.ends[machine.address] = self.ends[machine.address], []
+
+        def close() -> None:
+            for end in ends if machine.powered else ():  # rule 3
+                end.close()
+
+        self.world.loop.after(0.0, close)
+
+    def connect(self, ours: SimulatedEnd, address: str, rng: random.Random) -> None:
+        """Begin the handshake of a new connection."""
+        machine = self.world.machines[address]
+        node = machine.node
+
+        def run(function: Callable[[], None]) -> None:
+            if node is not None and machine.node is node:
+                node.call(function)
+
+        def accept() -> None:
+            self.serving[address].add(theirs)
+            theirs.post(partial(setattr, ours, "opened", True))
+
+        ours.other = theirs = SimulatedEnd(self.world, rng, address, machine.clock, run)
+        theirs.other = ours
+        self.ends[address].append(theirs)
+        if node is not None:
+            ours.post(accept)
+        elif machine.powered:
+            theirs.close()
+
+
+class ConnectedProcess:
+    """A process on a machine of its own. `after_step` has the functions that check it."""
+
+    def __init__(self, listeners: Listeners, name: str, addresses: list[str], *, rate: float = 1.0) -> None:
+        self.name, self._listeners, self._world, self._rate = name, listeners, listeners.world, rate
+        self.rng = random.Random(f"{self._world.seed} {name}")
+        self._offset = self.rng.choice((1.0, 1e6))  # far from the clocks of the nodes, in either direction
+        self.paused = False
+        self.after_step: list[Callable[[], None]] = []
+        self._inbox: deque[Callable[[], None]] = deque()
+        self._timer: Timer | None = None
+        no_poller: Any = None
+        link = partial(
+            NetworkLink, addresses=addresses, network=lambda: (no_poller, self), clock=self.clock, rng=self.rng
+        )
+        self.copy = AttachedCopy(DEFAULT_CODEC, Options(), self._wake, link)
+        self._wake()
+
+    @property
+    def link(self) -> NetworkLink:
+        assert isinstance(self.copy.engine, NetworkLink)
+        return self.copy.engine
+
+    def clock(self) -> float:
+        return self._offset + self._world.loop.now * self._rate
+
+    def true_time(self, shown: float) -> float:
+        return (shown - self._offset) / self._rate
+
+    def dial(self, address: str, on_message: Callable[[bytearray], None]) -> SimulatedEnd:
+        end = SimulatedEnd(self._world, self.rng, self.name, self.clock, self.run)
+        end.listen(on_message, lambda: None)
+        self._listeners.connect(end, address, self.rng)
+        return end
+
+    def tick(self) -> None:
+        """There are no sockets to close."""
+
+    def run(self, function: Callable[[], None]) -> None:
+        """Call a function before the next step."""
+        self._inbox.append(function)
+        self._wake()
+
+    def resume(self) -> None:
+        self.paused = False
+        self._wake()
+
+    def _wake(self, delay: float = 0.0) -> None:
+        at = self._world.loop.now + delay + 0.0001
+        if self._timer is None or at < self._timer.time:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._world.loop.at(at, self._step)
+
+    def _step(self) -> None:
+        self._timer = None
+        if self.paused or self.copy.failure is not None:
+            return
+        try:
+            while self._inbox:
+                self._inbox.popleft()()
+            self.copy.step()
+        except StorageError as error:
+            self.copy.stop(error)
+            return
+        for check in self.after_step:
+            check()
+        self._wake(min(max(self.copy.idle_until() - self.clock(), 0.0) / self._rate, 1.0))

@@ -1,0 +1,267 @@
+"""Connected processes keep their promises while their nodes and the leader are killed, paused and partitioned."""
+
+import random
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import pytest
+
+from replidict.errors import HistoryLost, StorageError
+from replidict.machine import commands as cmd
+from replidict.machine.codec import decode, encode, encode_key
+from replidict.node.calls import is_recent
+from replidict.node.locks import HELD, LockSpec
+from replidict.node.proposals import Write
+from replidict.node.reads import Read
+from replidict.node.watch_history import Cursor, Interest
+from replidict.options import Options
+from replidict.server import connected_processes
+from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import a_leader, leader, put, until
+from tests.support.history import Operation
+from tests.support.linearizability import check
+
+pytestmark = pytest.mark.simulated
+
+FAULTS = ("kill", "power cut", "pause", "cut off from peers", "cut off from all", "cut off from clients", "deaf")
+
+
+@contextmanager
+def started(seed=1, nodes=3, **options):
+    """Yield a cluster that has a leader, and its `Listeners`."""
+    with new_cluster(seed, nodes, Options(**options)) as cluster:
+        listeners = Listeners(cluster)
+        cluster.start()
+        a_leader(cluster)
+        yield cluster, listeners
+
+
+def connected(listeners, address, name="client", **how):
+    process = ConnectedProcess(listeners, name, [address], **how)
+    until(listeners.world, lambda: process.copy.is_readable, "it has its copy")
+    return process
+
+
+def wait(cluster, seconds):
+    cluster.loop.run_until(cluster.loop.now + seconds)
+
+
+def both_ways(address, others):
+    return [pair for other in others if other != address for pair in ((address, other), (other, address))]
+
+
+def inject(cluster, machine, fault, clients):
+    """Begin a fault, and return the function that ends it."""
+    if fault in ("kill", "power cut"):
+        machine.crash(silently=fault == "power cut")
+        return machine.start
+    if fault == "pause":
+        machine.pause()
+        return machine.resume
+    peers = list(cluster.machines)
+    directions = {
+        "cut off from peers": both_ways(machine.address, peers),
+        "cut off from all": both_ways(machine.address, peers + clients),
+        "cut off from clients": both_ways(machine.address, clients),
+        "deaf": [(other, machine.address) for other in peers + clients if other != machine.address],
+    }[fault]
+    cluster.network.block(directions)
+    return partial(cluster.network.unblock, directions)
+
+
+class User:
+    """Writes and reads through a connected process, one operation at a time, and checks its copy after each step."""
+
+    def __init__(self, cluster, process, history, acknowledged):
+        self.loop, self.process, self.copy = cluster.loop, process, process.copy
+        self.history, self.acknowledged = history, acknowledged
+        self.numbers, self.increments, self.is_idle, self.stopped = count(), 0, False, False
+        self.revision = self.watched = self.copy.machine.revision
+        self.cursor, self.histories_lost = self.watch(), 0
+        process.after_step.append(self.check)
+        process.run(self.begin)
+
+    def watch(self):
+        return Cursor(self.copy.history, Interest(None, None), lambda: None, self.watched)
+
+    def check(self):
+        revision = self.copy.machine.revision
+        assert revision >= self.revision, "the copy went back"
+        self.revision = revision
+        fresh_as_of = self.process.true_time(self.process.link.fresh_as_of)
+        missing = next((each for at, each in reversed(self.acknowledged) if at < fresh_as_of), 0)
+        assert missing <= revision, "the copy looks fresher than it is"
+        try:
+            while (found := self.cursor.read()) is not None:
+                assert found.revision == self.watched + 1, "the watch has missed or repeated a change"
+                self.watched = found.revision
+                self.cursor.passed(found)
+        except HistoryLost:
+            self.watched, self.histories_lost = revision, self.histories_lost + 1
+            self.cursor = self.watch()
+
+    def begin(self):
+        self.is_idle = self.stopped
+        if self.stopped:
+            return
+        kind, key = self.process.rng.choice(("get", "set", "increment")), self.process.rng.choice("ab")
+        value = f"{self.process.name}#{next(self.numbers)}"
+        called = Operation(self.process.name, self.loop.now, None, "get", key)
+
+        def done():
+            if kind == "get":
+                item = self.copy.machine.find(key)
+                self.history.append(replace(called, ret=self.loop.now, result=item and decode(item.value)))
+            else:
+                assert write.error is None
+                self.acknowledged.append((self.loop.now, write.result if kind == "set" else 0))
+                self.increments += kind == "increment"
+                if kind == "set":
+                    self.history.append(replace(called, ret=self.loop.now, kind="set", argument=value))
+            self.loop.after(self.process.rng.expovariate(5), partial(self.process.run, self.begin))
+
+        if kind == "get":
+            self.copy.reads.submit(Read(done))
+            return
+        increment = cmd.Increment(encode_key("count"), encode(1), encode(0))
+        write = Write(cmd.Put(encode_key(key), encode(value)) if kind == "set" else increment, 100, done)
+        self.copy.proposals.submit(write)
+
+
+def hold_lock(cluster, process):
+    request = process.copy.locks.request(spec := LockSpec(process.name, 10.0, False, 0, ""), lambda: None)
+    process.copy.locks.ask(request, spec, True)
+    until(cluster, lambda: request.state is HELD, "it holds the lock")
+    return request
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_promises_under_faults(seed):
+    """Writes are applied once, reads never go back, linearizable reads pass the checker, `max_staleness` is honest,
+    watches miss nothing, and locks are kept. A majority can always be reached, but only through another node."""
+    rng, nodes, short_log = random.Random(seed), (3, 5)[seed % 2], seed % 3 == 2
+    with started(seed, nodes, log_retain=5 if short_log else 20_000) as (cluster, listeners):
+        machines = list(cluster.machines.values())
+        for machine in machines:
+            machine.set_rate(rng.uniform(0.96, 1.04))
+        *holders, sleeper = processes = [
+            connected(listeners, rng.choice(machines).address, f"c{number}", rate=rate)
+            for number, rate in enumerate((0.96, 1.04, 1.0))
+        ]
+        history, acknowledged = [], []
+        users = [User(cluster, process, history, acknowledged) for process in processes]
+        locks = [hold_lock(cluster, process) for process in holders]
+        for fault in rng.sample(FAULTS, len(FAULTS)):
+            victims = [cluster.machines[rng.choice(holders).link.address], leader(cluster) or machines[0]]
+            victims = list(dict.fromkeys(victims)) if nodes == 5 else [rng.choices(victims, (2, 1))[0]]
+            ends = [inject(cluster, victim, fault, [each.name for each in processes]) for victim in victims]
+            sleeper.paused = rng.random() < 0.3
+            wait(cluster, rng.choice((rng.uniform(0.1, 3.0), 11.0)))
+            for end in [*ends, sleeper.resume]:
+                end()
+            wait(cluster, rng.uniform(2.0, 4.0))
+            for process, request in zip(holders, locks, strict=True):
+                process.copy.locks.check(request)
+        for user in users:
+            user.stopped = True
+        until(cluster, lambda: all(user.is_idle for user in users), "all operations are answered")
+        wait(cluster, 1.0)
+        machine = a_leader(cluster).node.machine
+        assert decode(machine.find("count").value) == sum(user.increments for user in users) > 30
+        assert {user.watched for user in users} == {machine.revision}
+        assert short_log or not any(user.histories_lost for user in users)
+        assert (verdict := check(history)).ok, verdict
+
+
+def test_reports_that_have_waited_do_not_look_fresh():
+    """After a pause, a process finds old answers in its buffer. They make neither its copy look fresh, nor its ttls
+    look longer."""
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        process = connected(listeners, first.address)
+        wait(cluster, 1.0)
+        assert is_recent(process.copy, 1.0)
+        until(cluster, lambda: process.link.connection.unread > 0, "it has sent something")
+        process.paused = True
+        wait(cluster, 20.0)
+        process.resume()
+        wait(cluster, 0.0002)
+        assert not is_recent(process.copy, 15.0)
+        assert 0 <= process.copy.cluster_clock.now() - first.node.cluster_clock.now() < 50
+        wait(cluster, 1.0)
+        assert is_recent(process.copy, 1.0)
+        assert process.link.address == first.address
+
+
+def test_a_node_that_is_behind_does_not_take_the_copy_back():
+    """A process that fails over to a lagging node keeps what it has, and continues when that node has caught up."""
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        behind, other = (each for each in cluster.machines.values() if each is not first)
+        process = connected(listeners, first.address)
+        heal = inject(cluster, behind, "cut off from peers", [])
+        put(first, 1, key="k")
+        until(cluster, lambda: process.copy.machine.find("k") is not None, "it has the write")
+        cluster.network.block(both_ways("client", [first.address, other.address]))
+        until(cluster, lambda: process.link.address == behind.address, "it uses the lagging node")
+        wait(cluster, 3.0)
+        assert process.copy.machine.find("k") is not None and behind.node.machine.find("k") is None
+        heal()
+        put(first, 2, key="later")
+        until(cluster, lambda: process.copy.machine.find("later") is not None, "it continues")
+
+
+def test_a_stopped_process_costs_little_and_delays_no_write():
+    """The node queues a bounded amount for a process that reads nothing. The process catches up when it resumes."""
+    with started(log_retain=5) as (cluster, listeners):
+        first = a_leader(cluster)
+        process = connected(listeners, first.address)
+        process.paused = True
+        for number in range(300):
+            put(first, number, key=f"k{number}")
+            until(cluster, lambda: len(first.node.machine.items) > number, "it is applied", seconds=0.1)  # noqa: B023
+        [end] = listeners.ends[first.address]
+        assert end.unread == FULL_FRAMES
+        process.resume()
+        until(cluster, lambda: len(process.copy.machine.items) == 300, "it has caught up")
+
+
+def test_a_full_node_passes_processes_on(monkeypatch):
+    """A node takes a limited number of processes. Further ones use another member, or are told why they can't."""
+    monkeypatch.setattr(connected_processes, "CONNECTED_MAX", 1)
+    with started() as (cluster, listeners):
+        one, two, _ = cluster.machines
+        processes = [ConnectedProcess(listeners, f"c{number}", [one, two]) for number in range(3)]
+        wait(cluster, 3.0)
+        assert sorted(each.link.address for each in processes if each.link.accepted) == [one, two]
+        [refused] = [each for each in processes if not each.link.accepted]
+        assert "has 1 connected processes, its maximum" in str(refused.copy.copy_timeout(3.0))
+
+
+def test_a_node_without_processes_does_no_work_for_them():
+    with started() as (cluster, listeners):
+        first = a_leader(cluster)
+        process = connected(listeners, first.address)
+        assert first.node.after_step
+        process.copy.stop(StorageError("closed"))
+        until(cluster, lambda: not first.node.after_step, "the node has stopped serving processes")
+
+
+def test_a_reused_address_does_not_stop_a_process(monkeypatch):
+    """A node of another cluster is skipped, as long as a member of the right one can be reached."""
+    identity = connected_processes.cluster_identity
+    with started() as (cluster, listeners):
+        one, two, three = cluster.machines.values()
+        process = connected(listeners, one.address)
+        foreign = {two.node}
+        monkeypatch.setattr(
+            connected_processes, "cluster_identity", lambda node: "other" if node in foreign else identity(node)
+        )
+        one.crash()
+        until(cluster, lambda: process.link.address == three.address, "it has skipped the other cluster")
+        three.crash()
+        until(cluster, lambda: process.copy.failure is not None, "it has stopped")
+        assert "another cluster" in str(process.copy.failure)
