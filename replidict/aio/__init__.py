@@ -1,6 +1,6 @@
 """The asyncio interface: the methods of `ReplicatedDict` as coroutines."""
 
-from replidict.aio.async_dict import AsyncDict, attach, open
+from replidict.aio.async_dict import AsyncDict, attach, connect, open
 from replidict.aio.leadership import Leadership
 from replidict.aio.leases import Lease
 from replidict.aio.locks import Lock
@@ -20,5 +20,6 @@ __all__ = [
     "Stream",
     "Watch",
     "attach",
+    "connect",
     "open",
 ]

@@ -9,6 +9,7 @@ from collections.abc import (
     Awaitable,
     Callable,
     Collection,
+    Generator,
     ItemsView,
     Iterable,
     Iterator,
@@ -18,6 +19,8 @@ from collections.abc import (
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, overload
+
+from typing_extensions import override
 
 from replidict.aio.calls import Taking, in_thread
 from replidict.aio.leadership import Leadership
@@ -770,7 +773,7 @@ async def commit(a: AsyncDict[Any, Any], fill: Callable[[Commit], object], secon
 
 # -- opening ----------------------------------------------------------------------------------------------------------
 #
-# `open` and `attach`: open a dict without blocking the event loop.
+# `open`, `attach` and `connect`: open a dict without blocking the event loop.
 
 
 P = ParamSpec("P")
@@ -811,7 +814,7 @@ def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[
         1
         hello
     """
-    return _opened(lambda: ReplicatedDict(*args, **arguments))
+    return Opening(lambda: ReplicatedDict(*args, **arguments))
 
 
 @_with_arguments_of(ReplicatedDict.attach)
@@ -837,19 +840,64 @@ def attach(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDic
         1
         hello
     """
-    return _opened(lambda: ReplicatedDict.attach(*args, **arguments))
+    return Opening(lambda: ReplicatedDict.attach(*args, **arguments))
 
 
-@asynccontextmanager
-async def _opened(make: Callable[[], ReplicatedDict[Any, Any]]) -> AsyncIterator[AsyncDict[Any, Any]]:
-    opened: list[ReplicatedDict[Any, Any]] = []
-    try:
-        await in_thread(lambda: opened.append(make()))
-        a = opened[0].aio
-        # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
-        with suppress(ReplidictError):
-            await a._driver.run(Waiter.until_loaded, a._core.timeout)
-        yield a
-    finally:
-        for d in opened:  # also closes the dict if opening it was cancelled
-            await in_thread(d.close)
+class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
+    """A dict that is about to be opened. Use it with `async with`, or await it and call `close` later."""
+
+    def __init__(self, make: Callable[[], ReplicatedDict[Any, Any]]) -> None:
+        self._make = make
+
+    def __await__(self) -> Generator[Any, None, AsyncDict[Any, Any]]:
+        return self._open().__await__()
+
+    async def _open(self) -> AsyncDict[Any, Any]:
+        opened: list[ReplicatedDict[Any, Any]] = []
+        try:
+            await in_thread(lambda: opened.append(self._make()))
+            a = opened[0].aio
+            # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
+            with suppress(ReplidictError):
+                await a._driver.run(Waiter.until_loaded, a._core.timeout)
+        except BaseException:
+            for d in opened:  # also if opening it was cancelled
+                await in_thread(d.close)
+            raise
+        return a
+
+    @override
+    async def __aenter__(self) -> AsyncDict[Any, Any]:
+        self._opened = await self
+        return self._opened
+
+    @override
+    async def __aexit__(self, *exception: object) -> None:
+        await self._opened.close()
+
+
+@_with_arguments_of(ReplicatedDict.connect)
+def connect(*args: Any, **arguments: Any) -> Opening:
+    """Use a cluster over the network, without becoming a member: `a = await replidict.aio.connect(addresses, ...)`.
+
+    The result can also be used with `async with`, like that of `open`. Connecting doesn't block the event loop.
+
+    Args:
+        args: The addresses, as for `ReplicatedDict.connect`.
+        arguments: As for `ReplicatedDict.connect`.
+
+    Returns:
+        An awaitable for an `AsyncDict`, which is also an asynchronous context manager.
+
+    Raises:
+        ValueError, SecurityError, ReplidictError: As for `ReplicatedDict.connect`. Raised when the result is awaited,
+            or the block is entered.
+
+    Example:
+        >>> from replidict.testing.cluster import free_addresses
+        >>> [address] = free_addresses(1)
+        >>> async with replidict.aio.open("node", address=address), replidict.aio.connect(address) as client:
+        ...     await client.set("greeting", "hello")
+        1
+    """
+    return Opening(lambda: ReplicatedDict.connect(*args, **arguments))

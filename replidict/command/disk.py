@@ -29,11 +29,10 @@ from replidict.errors import EncodingError, OutcomeUnknown, RemovedError, Replid
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key, literal
 from replidict.options import NO_NETWORK
-from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.security import member_of
 from replidict.storage import schema
-from replidict.storage.directory import RESERVE, new_file, private, spare_reserve, sync
+from replidict.storage.directory import new_file
 from replidict.storage.offline import Inspected, Survivors, inspect, locked, survivors
 from replidict.storage.snapshot import Snapshot, check
 from replidict.storage.snapshot import restore as restore_backup
@@ -424,15 +423,10 @@ def _check_is_file(path: Path) -> None:
 
 def _receive(client: Client, temporary: Path) -> Snapshot:
     """Receive a backup from the node into a temporary file, then sync and check the file."""
-    with open(temporary, "xb", opener=private) as opened, progress("Backup") as show:
-        for piece in client.stream(msg.BackupRequest, msg.PieceAnswer):
-            # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
-            spare_reserve(temporary.parent, piece.total_bytes - opened.tell() + RESERVE)
-            opened.write(piece.data)
-            show(opened.tell() / piece.total_bytes)
+    with progress("Backup") as show:
+        client.download_backup(temporary, show)
     # Query the node first: it disconnects idle clients, and checking a large file is slow.
     hint_without_leader(client, "the backup may lack the newest writes")
-    sync(temporary)
     return check(temporary)
 
 

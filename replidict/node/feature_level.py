@@ -21,6 +21,7 @@ from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
+from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import OLDEST, THIS, Release
 
 logger = Logger(__name__)
@@ -97,7 +98,9 @@ class FeatureLevel:
         if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
             logger.info("%s: every member knows feature level %d: the cluster switches to it", engine.address, level)
-            engine.propose(cmd.encode(cmd.RaiseLevel(level)))
+            # A node id is random, and a wiped node gets a new one. So it can serve as the identity of the cluster.
+            identity = engine.store.identity.node_id if engine.machine.level < CONNECT_LEVEL <= level else ""
+            engine.propose(cmd.encode(cmd.RaiseLevel(level, identity)))
 
     # -- writes -------------------------------------------------------------------------------------------------------
 

@@ -147,6 +147,7 @@ def test_how_fresh_a_copy_is(tmp_path: Path) -> None:
     entries that the node meant, its freshness is unknown."""
     with served(tmp_path / "d") as host, attached_to(host) as d:
         host["a"] = 1
+        assert d["a"] == 1
         link = d._host.node.engine
         assert isinstance(link, HostConnection)
         wait_until(lambda: link.fresh_as_of > 0, "the node has said how fresh the copy is")

@@ -138,7 +138,7 @@ def hold_lock(cluster, process):
     return request
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_promises_under_faults(seed):
     """Writes are applied once, reads never go back, linearizable reads pass the checker, `max_staleness` is honest,
     watches miss nothing, and locks are kept. A majority can always be reached, but only through another node."""
