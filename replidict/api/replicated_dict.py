@@ -195,7 +195,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             insecure,
             options,
             codec is not DEFAULT_CODEC,
-            leader_priority=number_of(leader_priority, "leader_priority", "a whole number, 0 or higher", below=2**62),
+            leader_priority=number_of(
+                leader_priority, "leader_priority", "a whole number from 0 to 2**62 - 1", below=2**62
+            ),
         )
         open_node = opener(settings, codec)
         host = SharedNode(path, settings, codec, options, seconds) if share else open_node(self._locked(path))

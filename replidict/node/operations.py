@@ -9,7 +9,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
-from replidict.machine.codec import DEFAULT_CODEC, decode_key
+from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, key_at
 from replidict.machine.key_map import KeyMap
 from replidict.machine.transactions import add, number
@@ -245,7 +245,13 @@ class Operations(Generic[K, V]):
             return False
         if self._values.is_faithful:
             operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
-            return (yield from waiter.write(Prepared(operation, len(encoded) + len(old) + len(data)), seconds)) is True
+            prepared = Prepared(operation, len(encoded) + len(old) + len(data))
+            try:
+                return (yield from waiter.write(prepared, seconds)) is True
+            except ReplidictError as error:
+                if type(error) is ReplidictError:  # the state machine could not compare the values
+                    self._check_codec(key)
+                raise
 
         def look() -> tuple[Prepared | None, bool]:
             item = self._keyspace.map.find(key)
@@ -255,6 +261,11 @@ class Operations(Generic[K, V]):
 
         nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
         return (yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds))[1]
+
+    def _check_codec(self, key: K) -> None:
+        """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
+        if (item := self._keyspace.map.find(key)) is not None and item.value.startswith(LABEL):
+            self._values.decode(key, item.value)
 
     def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
         """Compare two values with `==`, after this process has decoded them."""
@@ -462,6 +473,7 @@ class Operations(Generic[K, V]):
             if isinstance(result, bytes):
                 return self._values.decode(key, result)  # type: ignore[no-any-return]
             if result is None:
+                self._check_codec(key)
                 raise TypeError(
                     f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
                 )

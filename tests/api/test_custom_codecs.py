@@ -5,11 +5,12 @@ import os
 import pickle
 import threading
 import zlib
+from decimal import Decimal
 
 import msgspec
 import pytest
 
-from replidict import DecodingError, EncodingError, Options, ReplicatedDict, ReplidictError
+from replidict import DecodingError, EncodingError, Options, ReplicatedDict
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.custom_codec import LABEL_LEVEL, labelled, without_labels
@@ -65,6 +66,19 @@ def test_no_codec_misreads_another(writer):
             except (EncodingError, msgspec.DecodeError):
                 assert reader != writer
     assert stored
+
+
+@pytest.mark.parametrize("value", [(1, 2), Decimal("9.90"), {1}, [{"a": (1,)}]])
+def test_another_messagepack_codec_does_not_misread_built_in_types(value):
+    """Both codecs encode the sample alike, but only the built-in one knows these types."""
+    with pytest.raises(EncodingError, match="written with the built-in codec"):
+        in_new_dict(FORMATS["msgpack"]).decode(DEFAULT_CODEC.encode(value))
+
+
+def test_a_codec_may_change_the_type_of_its_own_values():
+    """Its bytes are those of the built-in codec, so the value has no label."""
+    codec = in_new_dict(Codec(msgspec.msgpack.encode, msgspec.msgpack.Decoder(int | tuple).decode))
+    assert codec.decode(codec.encode([1, 2])) == (1, 2)
 
 
 @pytest.mark.parametrize(
@@ -125,10 +139,9 @@ def test_reopening_with_another_codec(tmp_path):
             with pytest.raises(DecodingError, match=r"'json'.*custom codec") as caught:
                 read("json")
             assert caught.value.data == b"7"
-        with pytest.raises(TypeError):
-            d.increment("json")
-        with pytest.raises(ReplidictError):
-            d.compare_and_set("json", 55, 0)
+        for write in (d.increment, lambda key: d.compare_and_set(key, 55, 0)):
+            with pytest.raises(DecodingError, match=r"'json'.*custom codec"):
+                write("json")
         assert d["built-in"] == 50
         d.backup(tmp_path / "backup")
     ReplicatedDict.restore(tmp_path / "backup", tmp_path / "restored")
