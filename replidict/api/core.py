@@ -137,15 +137,16 @@ class DictCore(Generic[K, V]):
     def sub(self, prefix: str, kind: Any = None) -> DictCore[str, Any]:
         """Return the core of a sub-dict. `kind` is its `type=`."""
         keyspace = self.keyspace.sub(prefix)
-        return self._view(keyspace, self.codec.for_view(keyspace, kind))
+        return self.view(keyspace, self.codec.for_view(keyspace, kind))
 
     def for_entries(self, prefix: str, kind: Any) -> DictCore[K, Any]:
         """Return the core for a queue or a stream, whose codec takes full keys. `kind` is its `type=`."""
         entries = self.keyspace.full_prefix(text_of(prefix, "prefix", 1))
         codec = self.codec.for_view(self.keyspace.whole, kind, entries)
-        return self if codec is self.codec else self._view(self.keyspace, codec)
+        return self if codec is self.codec else self.view(self.keyspace, codec)
 
-    def _view(self, keyspace: Keyspace, codec: ValueCodec) -> DictCore[Any, Any]:
+    def view(self, keyspace: Keyspace, codec: ValueCodec) -> DictCore[Any, Any]:
+        """Return a core for the same node, with another keyspace or codec."""
         core: DictCore[Any, Any] = type(self)(self.host, codec.codec, self.options, self.timeout, (keyspace, codec))
         core.parent = self
         return core

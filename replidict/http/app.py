@@ -33,7 +33,9 @@ from replidict.http.requests import (
     Condition,
     body_of,
     condition_of,
+    is_json,
     is_utf8,
+    json_value_of,
     key_of,
     limit_of,
     number_of,
@@ -286,8 +288,8 @@ class Endpoints:
         return Response(body, headers=_headers(seen.revision) | lifetime | {"Content-Type": content_type})
 
     async def _put(self, request: Request, key: str) -> Response:
-        parameters = parameters_of(request, {"timeout", "ttl"})
-        timeout, ttl = timeout_of(parameters), ttl_of(parameters)
+        parameters = parameters_of(request, {"timeout", "ttl", "type"})
+        timeout, ttl, parse = timeout_of(parameters), ttl_of(parameters), is_json(parameters)
         condition = condition_of(request)
         if {coding.lower() for coding in request.headers.getlist("Content-Encoding")} - {"identity"}:
             raise Problem(
@@ -297,7 +299,7 @@ class Endpoints:
             raise Problem("bad-argument", "Content-Range: a value can only be stored as a whole")
         aio = self._aio
         async with self._bodies.read(request) as body:
-            value = value_of(body, request.headers.get("Content-Type", ""))
+            value = json_value_of(body) if parse else value_of(body, request.headers.get("Content-Type", ""))
             if condition is None:
                 revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
                 return Response(status_code=204, headers={"ETag": f'"{revision}"'})
@@ -416,7 +418,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     Serve it on its own, or mount it in another application.
 
     Args:
-        d: The dict, or an `AsyncDict`. The caller must close it.
+        d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
+            that it stores, and writes are not validated.
         token: The bearer token that requests must have. Without one, only requests whose Host header is a loopback name
             are answered. Other machines can send such a header, too, so give a token if they can reach the application.
 

@@ -278,8 +278,7 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
 def transaction_of(body: bytes) -> TransactionBody:
     """Parse the body of a transaction request. Raises `Problem` if it is invalid."""
     try:
-        decoded = json.loads(body, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_finite)
-        asked = msgspec.convert(decoded, TransactionBody)
+        asked = msgspec.convert(_parsed(body), TransactionBody)
     except (ValueError, RecursionError) as error:  # msgspec's and json's errors are ValueErrors
         raise Problem("bad-argument", f"the body is not a valid transaction: {error}") from None
     for key in (part.key for part in (*asked.compare, *asked.operations)):
@@ -291,6 +290,10 @@ def transaction_of(body: bytes) -> TransactionBody:
         if compare.revision is not None and not 0 <= compare.revision < 2**63:
             raise Problem("bad-argument", f"compare {compare.key[:40]!r}: no write can have had this revision")
     return asked
+
+
+def _parsed(body: bytes) -> Any:
+    return json.loads(body, object_pairs_hook=_object, parse_constant=_no_number, parse_float=_finite)
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -317,7 +320,8 @@ def _finite(text: str) -> float:
 #
 # Rules:
 #
-# 1. GET returns what was PUT, byte for byte. UTF-8 text is stored as a str, anything else as bytes.
+# 1. GET returns what was PUT, byte for byte. UTF-8 text is stored as a str, anything else as bytes. With
+#    `type=json`, the parsed body is stored instead.
 # 2. Values of other types (written by Python programs) are sent as JSON. If JSON can't represent a value, such
 #    as NaN or a dict with keys other than str, the request is refused.
 
@@ -325,6 +329,22 @@ def _finite(text: str) -> float:
 TEXT = "text/plain; charset=utf-8"
 BYTES = "application/octet-stream"
 JSON = "application/json"
+
+
+def is_json(parameters: dict[str, str]) -> bool:
+    """Whether the body of a PUT is to be parsed as JSON. Raises `Problem` for any other `type`."""
+    kind = parameters.get("type")
+    if kind not in (None, "json"):
+        raise Problem("bad-argument", f"type={kind!r:.40}: must be json, or left out to store the body as it is")
+    return kind is not None
+
+
+def json_value_of(body: bytes) -> Any:
+    """Return the value of a JSON body. Raises `Problem` if it is malformed."""
+    try:
+        return _parsed(body)
+    except (ValueError, RecursionError) as error:
+        raise Problem("bad-argument", f"type=json, but the body is not valid JSON: {error}") from None
 
 
 def value_of(body: bytes, content_type: str) -> str | bytes:

@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from itertools import combinations
+from pathlib import PurePath
 from traceback import format_exception_only
 from types import UnionType
 from typing import Any, Final, Literal, Union, get_args, get_origin
@@ -132,11 +133,10 @@ def _uses_pydantic(part: Any) -> bool:
 
 def _check_supported(parts: list[Any]) -> None:
     """Raise `TypeError` for types that pydantic accepts, although their values could never be read back."""
-    if isinstance(parts[0], str):
-        raise TypeError("pass the class, not its name")
-    if (get_origin(parts[0]) or parts[0]) in (Callable, Iterator, type) or (
-        callable(parts[0]) and type(parts[0]).__module__ == "builtins" and not isinstance(parts[0], type)
-    ):
+    whole = get_origin(parts[0]) or parts[0]
+    if not isinstance(whole, type) and type(whole).__module__ not in ("typing", "typing_extensions"):
+        raise TypeError("it is not a class or a type annotation")
+    if whole in (Callable, Iterator, type):
         raise TypeError("its values are not data")
     for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
         members = [(kind, fields) for kind in get_args(union) if (fields := _distinguishing(kind)) is not None]
@@ -271,6 +271,8 @@ def _dump_object(value: Any) -> Any:
         return _dump_model(value)
     if hasattr(value, "get_secret_value"):  # pydantic would return asterisks
         return plain(value.get_secret_value(), _dump_object)
+    if isinstance(value, PurePath):
+        return str(value)
     try:
         return value if isinstance(value, Iterator) else to_jsonable_python(value)
     except PydanticSerializationError:

@@ -46,6 +46,7 @@ ANN, BOB = User("Ann", Role.ADMIN), User("Bob")
 @pytest.fixture(scope="module", params=["own", "attached"])
 def either(tmp_path_factory, request):
     with alone(tmp_path_factory.mktemp("node") / "n", request.param, options=QUICK, timeout=60.0) as opened:
+        opened.submit("k", 0).result()  # starts a thread, which would otherwise count as a test's leak
         yield opened
 
 

@@ -24,6 +24,7 @@ from replidict.machine.codec import encode, encode_key
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import BASE, assert_problem, client_of, path_of
 from tests.support.http import client as client
+from tests.support.typed_values import Point
 
 # -- values ---------------------------------------------------------------------------------------------------------
 
@@ -45,6 +46,30 @@ def test_bodies_are_text_or_bytes(d: Dict, client: TestClient) -> None:
         assert type(d["k"]) is kind and d["k"] == (body if kind is bytes else body.decode())
         response = client.get("/kv/k")
         assert (response.content, response.headers["Content-Type"]) == (body, content_type)
+
+
+def test_a_json_body_is_parsed_on_request(d: Dict, client: TestClient) -> None:
+    for value in ({"name": "Ann", "tags": [1, 2.5, None]}, "text", None, 2**70):
+        assert client.put("/kv/k?type=json", content=json.dumps(value)).status_code == 204
+        assert d == {"k": value}
+    assert client.put("/kv/new?type=json&ttl=600", content="[]", headers={"If-None-Match": "*"}).status_code == 201
+    assert d["new"] == [] and d.ttl("new") is not None
+
+
+def test_malformed_json_is_not_stored(d: Dict, client: TestClient) -> None:
+    nested = [b"[" * depth + b"]" * depth for depth in (100, 100_000)]
+    for body in (b"", b"{", b"NaN", b"1e999", b'{"a": 1, "a": 2}', b"1 2", b'"\xff"', b"1" * 10_000, *nested):
+        assert client.put("/kv/k?type=json", content=body).status_code == 400, body[:20]
+    assert client.put("/kv/k?type=yaml", content="1").status_code == 400
+    assert not d
+
+
+def test_a_typed_sub_dict_is_served_as_plain_data(d: Dict) -> None:
+    points = d.sub("p/", type=Point)
+    with TestClient(asgi(points), base_url=BASE) as client:
+        assert client.put("/kv/k?type=json", content='{"x": 1, "y": 2}').status_code == 204
+        assert points["k"] == Point(1, 2)
+        assert client.get("/kv/k").json() == {"x": 1, "y": 2}
 
 
 def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
