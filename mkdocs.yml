@@ -42,6 +42,7 @@ nav:
       - coming-from.md
   - Use:
       - reading-and-writing.md
+      - types.md
       - watching.md
       - queues.md
       - coordination.md

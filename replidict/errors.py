@@ -151,7 +151,8 @@ class EncodingError(ReplidictError, TypeError):
 class DecodingError(EncodingError):
     """A stored value can't be decoded on this machine.
 
-    It may have been written with a different `codec=`, the codec may have a bug, or time zone data may be missing.
+    It may not fit the view's `type=`, it may have been written with a different `codec=`, the codec may have a bug, or
+    time zone data may be missing.
 
     Nothing was changed, unless the error message says that the value was removed. Fix the machine or the codec, or
     decode `data` on another machine.

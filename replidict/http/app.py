@@ -418,8 +418,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     Serve it on its own, or mount it in another application.
 
     Args:
-        d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
-            that it stores, and writes are not validated.
+        d: The dict, or an `AsyncDict`. The caller must close it.
         token: The bearer token that requests must have. Without one, only requests whose Host header is a loopback name
             are answered. Other machines can send such a header, too, so give a token if they can reach the application.
 

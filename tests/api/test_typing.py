@@ -1,8 +1,9 @@
-"""What mypy reports for programs that use the public names, and for the core: all mistakes, and nothing else."""
+"""What type checkers report for programs that use the public names, and for the core: all mistakes, and nothing else."""
 
 from __future__ import annotations
 
 import ast
+import os
 import re
 import subprocess
 import sys
@@ -105,6 +106,48 @@ d.on_stop(stopped)
 d.on_stop(5)  # wrong
 """
 
+TYPED_VIEWS = """\
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+from replidict import Queue, ReplicatedDict, Stream, SubDict, Transaction, aio
+
+
+@dataclass
+class User:
+    name: str
+
+
+@dataclass
+class Mail:
+    to: str
+
+
+d = ReplicatedDict[str, int]("d")
+users = d.sub("users/", type=User)
+assert_type(users, SubDict[User])
+assert_type(users.sub("former/"), SubDict[User])
+assert_type(users.queue("new/"), Queue[User])
+assert_type(d.sub("counts/"), SubDict[int])
+assert_type(d.sub("teams/", type=list[User]), SubDict[list[User]])
+assert_type(d.queue("mail/", type=Mail, ttl=5), Queue[Mail])
+assert_type(d.stream("log/", type=Mail, keep=5), Stream[Mail])
+assert_type(d.stream("log/", type=User | Mail), Stream[User | Mail])
+assert_type(d.sub("users/", type=User | None), SubDict[User | None])
+assert_type(d.aio.sub("users/", type=User), aio.AsyncDict[str, User])
+assert_type(d.aio.queue("mail/", type=Mail), aio.Queue[Mail])
+assert_type(d.aio.stream("log/", type=User | Mail), aio.Stream[User | Mail])
+users["ann"] = Mail("ann")  # wrong
+d.queue("mail/", type=Mail).put(User("Ann"))  # wrong
+
+
+def body(t: Transaction[str, Any]) -> None:
+    assert_type(t.sub("users/", type=User)["ann"], User)
+    assert_type(t.sub(users)["ann"], User)
+    assert_type(t.sub(users.aio)["ann"], User)
+    t.sub(users)["ann"] = Mail("ann")  # wrong
+"""
+
 
 def misspelled() -> Iterator[str]:
     """Yield a program that reads a misspelled attribute, such as `engine.elections.no_such_thing`, of every class of
@@ -125,9 +168,9 @@ PROGRAMS = {"program": PROGRAM, "core": "\n".join(misspelled())}
 
 @pytest.fixture(scope="module")
 def refused(tmp_path_factory: pytest.TempPathFactory) -> set[tuple[str, int]]:
-    """The lines of both programs in which `mypy --strict` finds errors."""
+    """The lines of all programs in which `mypy --strict` finds errors."""
     folder = tmp_path_factory.mktemp("typing")
-    for name, text in PROGRAMS.items():
+    for name, text in (PROGRAMS | {"views": TYPED_VIEWS}).items():
         (folder / f"{name}.py").write_text(text)
     options = ["--strict", "--no-warn-unused-ignores", "--no-error-summary", "--hide-error-context"]
     mypy = [sys.executable, "-m", "mypy", *options, *map(str, folder.iterdir())]
@@ -145,3 +188,19 @@ def test_mistakes_are_found(refused: set[tuple[str, int]], name: str) -> None:
     assert [
         lines[number - 1] for number in sorted(wrong ^ {line for program, line in refused if program == name})
     ] == []
+
+
+WRONG_IN_VIEWS = {number for number, line in enumerate(TYPED_VIEWS.splitlines(), 1) if line.endswith("# wrong")}
+
+
+def test_mypy_infers_the_types_of_views(refused: set[tuple[str, int]]) -> None:
+    assert {line for program, line in refused if program == "views"} == WRONG_IN_VIEWS
+
+
+def test_pyright_infers_the_types_of_views(tmp_path: Path) -> None:
+    (tmp_path / "views.py").write_text(TYPED_VIEWS)
+    pyright = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, str(tmp_path / "views.py")]
+    offline = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # otherwise it looks for a newer release
+    done = subprocess.run(pyright, capture_output=True, text=True, check=False, cwd=ROOT, env=offline)
+    found = {int(line) for line in re.findall(r"views\.py:(\d+):\d+ - error", done.stdout)}
+    assert found == WRONG_IN_VIEWS, done.stdout + done.stderr

@@ -24,7 +24,6 @@ from replidict.machine.codec import encode, encode_key
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import BASE, assert_problem, client_of, path_of
 from tests.support.http import client as client
-from tests.support.typed_values import Point
 
 # -- values ---------------------------------------------------------------------------------------------------------
 
@@ -62,14 +61,6 @@ def test_malformed_json_is_not_stored(d: Dict, client: TestClient) -> None:
         assert client.put("/kv/k?type=json", content=body).status_code == 400, body[:20]
     assert client.put("/kv/k?type=yaml", content="1").status_code == 400
     assert not d
-
-
-def test_a_typed_sub_dict_is_served_as_plain_data(d: Dict) -> None:
-    points = d.sub("p/", type=Point)
-    with TestClient(asgi(points), base_url=BASE) as client:
-        assert client.put("/kv/k?type=json", content='{"x": 1, "y": 2}').status_code == 204
-        assert points["k"] == Point(1, 2)
-        assert client.get("/kv/k").json() == {"x": 1, "y": 2}
 
 
 def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
