@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from replidict.api.core import DictCore, K, V
-from replidict.api.replicated_dict import ReplicatedDict
+from replidict.api.replicated_dict import ReplicatedDict, SubDict
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
 from replidict.node.queues import jobs_of
@@ -30,6 +30,14 @@ def dict_of(d: object) -> ReplicatedDict[Any, Any]:
             f"{brief(d)} is not a replidict dict: give a ReplicatedDict, or the result of replidict.aio.open()"
         )
     return found
+
+
+def without_type(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
+    """Return a dict with the same keys as `d`, whose values are the plain data that is stored."""
+    core = core_of(d)
+    if core.codec.converter is None:
+        return d
+    return SubDict(core.view(core.keyspace, core.codec.for_view(core.keyspace, Any)))
 
 
 def options_of(d: ReplicatedDict[Any, Any]) -> Options:

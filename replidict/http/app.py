@@ -23,7 +23,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from replidict.aio.async_dict import AsyncDict, catch_up, commit
-from replidict.api.internals import dict_of, options_of, texts_in_order
+from replidict.api.internals import dict_of, options_of, texts_in_order, without_type
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.contrib.prometheus import Collector
 from replidict.errors import EncodingError, OutcomeUnknown
@@ -418,7 +418,8 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     Serve it on its own, or mount it in another application.
 
     Args:
-        d: The dict, or an `AsyncDict`. The caller must close it.
+        d: The dict, or an `AsyncDict`. The caller must close it. A sub-dict with a `type` is served as the plain data
+            that it stores, and writes are not validated.
         token: The bearer token that requests must have. Without one, only requests whose Host header is a loopback name
             are answered. Other machines can send such a header, too, so give a token if they can reach the application.
 
@@ -432,7 +433,7 @@ def asgi(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], *, token: str | None
     """
     if token is not None and (not isinstance(token, str) or not (token := token.strip())):
         raise ValueError("token= must be a non-empty str: anyone could send an empty one")
-    d = dict_of(d)
+    d = without_type(dict_of(d))
     store, live, metrics = Endpoints(d), Live(d), Metrics(d)
     page = StatusPage(asks_for_token=token is not None)
 

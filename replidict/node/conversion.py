@@ -10,7 +10,7 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import combinations
 from pathlib import PurePath
@@ -55,7 +55,7 @@ class Converter:
                 return
             except (TypeError, NameError) as error:
                 reasons.append(str(error))
-        raise TypeError(f"type={self.name} is not supported: {'; '.join(reasons)}")
+        raise TypeError(f"type={self.name} is not supported: {'; '.join(dict.fromkeys(reasons))}")
 
     def dump(self, value: Any) -> Any:
         """Return the plain data for a value, without validating it."""
@@ -136,8 +136,9 @@ def _check_supported(parts: list[Any]) -> None:
     whole = get_origin(parts[0]) or parts[0]
     if not isinstance(whole, type) and type(whole).__module__ not in ("typing", "typing_extensions"):
         raise TypeError("it is not a class or a type annotation")
-    if whole in (Callable, Iterator, type):
-        raise TypeError("its values are not data")
+    for part in _parts_of(parts[0], within_models=False):  # a model may exclude or serialize such a field
+        if any(part is kind for kind in (Callable, Generator, Iterable, Iterator, type)):
+            raise TypeError(f"a value of type {part.__name__} is not data")
     for union in (part for part in parts if get_origin(part) in (Union, UnionType)):
         members = [(kind, fields) for kind in get_args(union) if (fields := _distinguishing(kind)) is not None]
         for (one, fields), (other, others) in combinations(members, 2):

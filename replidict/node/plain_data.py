@@ -152,6 +152,10 @@ def check_classes(value: Any, back: Any, path: str = "$", is_default: bool = Fal
             given = getattr(value, "__pydantic_fields_set__", fields)
             for name, field in fields.items():
                 check_classes(field, others.get(name, field), f"{path}.{name}", name not in given)
+            for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
+                # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
+                if not field.init and fields.get(field.name) != others.get(field.name) == others.get(field.name):
+                    raise Mismatch(f"a field with init=False would lose its value{at(f'{path}.{field.name}')}")
             return
     elif fields is None and others is None:
         if isinstance(value, Mapping) and isinstance(back, Mapping):

@@ -6,7 +6,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Annotated, Any
 from uuid import UUID
@@ -70,7 +70,8 @@ def through_a_dict(view, one, other):
     with view.watch() as watch:
         view["set"] = other
         view.set("set", one)
-        yield watch.next(60).events[0].value == other and watch.next(60).events[0].value
+        assert watch.next(60).events[0].value == other
+        yield watch.next(60).events[0].value
     assert view.add("add", one)
     yield view.setdefault("setdefault", one)
     yield view.setdefault("setdefault", other)
@@ -101,8 +102,14 @@ def through_a_transaction(view, one):
 def through_entries(d, kind, one):
     jobs, events = d.queue("jobs/", type=kind), d.stream("events/", type=kind)
     jobs.put(one)
-    with jobs.get(timeout=60) as job:
-        yield job.value
+    with d.transaction() as t:
+        jobs.put(one, t)
+        events.append(one, t.sub("other/", type=int))
+    yield from (job.value for job in jobs.scan())
+    yield events.read()[0].value
+    for _ in range(2):
+        with jobs.get(timeout=60) as job:
+            yield job.value
     with events.follow() as entries:
         number = events.append(one)
         yield from (entries.next(60).value, events.read(after=number - 1)[0].value)
@@ -207,9 +214,15 @@ class Admin(User):
     level: int = 1
 
 
+@dataclass
+class Counted:
+    most: pydantic.PositiveInt
+    count: int = field(init=False, default=0)
+
+
 def changed(value, **fields):
-    for name, field in fields.items():
-        object.__setattr__(value, name, field)
+    for name, new in fields.items():
+        object.__setattr__(value, name, new)
     return value
 
 
@@ -234,6 +247,7 @@ def changed(value, **fields):
         (Parcel, Parcel(Order.model_construct(item_count=0), Point(1)), "item_count"),
         (list[Limit], [changed(Limit(1), most=0)], "$[0].most"),
         (Box[pydantic.PositiveInt], Box(0), "$.content"),
+        (Counted, changed(Counted(1), count=5), "would lose its value - at `$.count`"),
         (Paid | Sent, Paid(1, "sent"), "Paid would be read back as Sent"),
     ],
 )
@@ -307,7 +321,7 @@ class Twin(User):
 
 
 @pytest.mark.parametrize(
-    "kind", [Plain, list[Plain], Box[Plain], User | Twin, "User", 5, ANN, [User], Callable[[], int], len], ids=repr
+    "kind", [Plain, list[Plain], Box[Plain], User | Twin, "User", 5, ANN, [User], Box[Callable[[], int]], len], ids=repr
 )
 def test_an_unsupported_type_is_refused_when_the_view_is_made(d, kind):
     with d.transaction() as t:

@@ -1,4 +1,4 @@
-"""What type checkers report for programs that use the public names, and for the core: all mistakes, and nothing else."""
+"""What type checkers report for programs that use the public names, and for the core: all mistakes, and no more."""
 
 from __future__ import annotations
 

@@ -186,5 +186,6 @@ def test_web_hosts(tmp_path: Path) -> None:
 def test_every_example_is_tested() -> None:
     """A new example needs a test, here or elsewhere."""
     helpers = {"__init__", "demo", "demo_node", "local"}
-    elsewhere = {"copy_store", "notes_hosts", "notes_service", "web_hosts", "web_service"}  # have their own tests
+    # These have their own tests.
+    elsewhere = {"copy_store", "notes_hosts", "notes_service", "order_service", "web_hosts", "web_service"}
     assert {file.stem for file in (ROOT / "examples").glob("*.py")} - helpers - elsewhere == set(DONE)

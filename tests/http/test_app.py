@@ -7,7 +7,7 @@ import json
 from decimal import Decimal
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
@@ -61,6 +61,18 @@ def test_malformed_json_is_not_stored(d: Dict, client: TestClient) -> None:
         assert client.put("/kv/k?type=json", content=body).status_code == 400, body[:20]
     assert client.put("/kv/k?type=yaml", content="1").status_code == 400
     assert not d
+
+
+def test_a_typed_sub_dict_is_served_as_plain_data(d: Dict) -> None:
+    class Point(NamedTuple):
+        x: int
+        y: int
+
+    points = d.sub("p/", type=Point)
+    with TestClient(asgi(points), base_url=BASE) as client:
+        assert client.put("/kv/k?type=json", content='{"x": 1, "y": 2}').status_code == 204
+        assert points["k"] == Point(1, 2)
+        assert client.get("/kv/k").json() == {"x": 1, "y": 2}
 
 
 def test_the_dict_may_be_one_for_coroutines(d: Dict) -> None:
