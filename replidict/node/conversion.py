@@ -47,7 +47,8 @@ class Converter:
             parts = _parts_of(annotation)
             _check_supported(parts)
         except (TypeError, NameError) as error:
-            raise TypeError(f"type={self.name} is not supported: {error}") from error
+            hint = "; define that class at module level" if isinstance(error, NameError) else ""
+            raise TypeError(f"type={self.name} is not supported: {error}{hint}") from error
         reasons = []
         for library in (_Pydantic, _Msgspec) if any(map(_uses_pydantic, parts)) else (_Msgspec, _Pydantic):
             try:

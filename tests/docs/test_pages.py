@@ -33,7 +33,7 @@ def run_examples(text: str, name: str) -> None:
     namespace: dict[str, Any] = {"__name__": Path(name).stem}
     for line, source, output in python_blocks(text):
         with redirect_stdout(io.StringIO()) as printed:
-            exec(compile("\n" * line + source, name, "exec"), namespace)
+            exec(compile("\n" * line + source, name, "exec", dont_inherit=True), namespace)
         if output is not None:
             matches = doctest.OutputChecker().check_output(output, printed.getvalue(), doctest.ELLIPSIS)
             assert matches, f"{name}:{line} printed:\n{printed.getvalue()}"
