@@ -20,7 +20,7 @@ from decimal import Decimal
 from enum import StrEnum
 from typing import Annotated, Any
 
-from fastapi import Depends, FastAPI, HTTPException, Request
+from fastapi import Depends, FastAPI, HTTPException, Path, Request
 from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
 import replidict.aio
@@ -196,7 +196,7 @@ async def failed_payments(shop: CurrentShop) -> list[FailedPayment]:
 
 
 @app.post("/failed-payments/{number}/retry")
-async def retry_payment(number: PositiveInt, shop: CurrentShop) -> None:
+async def retry_payment(number: Annotated[int, Path(gt=0, lt=10**16)], shop: CurrentShop) -> None:
     """Give a failed job three more attempts."""
     if not await shop.payments.retry(number):
         raise HTTPException(404)

@@ -51,3 +51,4 @@ def test_a_failed_payment_is_listed_and_can_be_retried(client, monkeypatch):
     wait_until_paid(client, "a")
     assert client.get("/failed-payments").json() == []
     assert client.post("/failed-payments/1/retry").status_code == 404
+    assert client.post(f"/failed-payments/{10**30}/retry").status_code == 422
