@@ -48,6 +48,7 @@ nav:
       - coordination.md
       - asyncio.md
       - Several processes: processes.md
+      - Connect from another machine: connect.md
       - Codecs: codecs.md
       - busy-programs.md
       - errors.md

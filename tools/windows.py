@@ -32,6 +32,7 @@ SUITE = [
     "tests/api/test_transactions.py",
     "tests/aio/test_async_dict.py",
     "tests/node/test_backup.py",
+    "tests/server/test_connect.py",
 ]
 
 LEFT_OUT = "not everybody_has_a_turn and not takes_no_memory"

@@ -481,7 +481,7 @@ class Ticker(OwnThread):
             if not self._abandoned:
                 logger.exception("%s: this node has stopped because of an internal error", engine.address)
             return _internal(error)
-        return ClosedError("this ReplicatedDict is closed: open another one on the same directory")
+        return ClosedError("this ReplicatedDict is closed: open another one")
 
     def _step_until_stopped(self) -> None:
         node, waker, gil = self._node, self._waker, self._node.gil

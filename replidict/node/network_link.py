@@ -12,6 +12,8 @@ Rules:
    *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
 4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
    other addresses have failed, too.
+5. A cluster whose directories were replaced with older copies keeps its identity. But a read index is never lower than
+   an entry that was applied before, so each new connection requests one, and the copy stops if it is lower.
 """
 
 from __future__ import annotations
@@ -111,7 +113,9 @@ class NetworkLink(HostConnection):
         self._retry_at: dict[str, float] = {}
         self._last_tried: str | None = None
         self._attempt_at = self._ping_at = -inf
-        self._stepped_at = self._opened_at = self._heard_at = self._led_at = clock()
+        self._stepped_at = self._heard_at = self._led_at = clock()
+        self._arrived_at: float | None = None  # when the first status arrived on the current connection
+        self._unverified = 0  # the index that the current connection has yet to confirm (rule 5)
         self._log_throttle = LogThrottle("connected process")
 
     @override
@@ -209,10 +213,10 @@ class NetworkLink(HostConnection):
     @property
     def _leave_at(self) -> float:
         """When to leave the node if it still has no leader."""
-        if self._route is not None or not self.accepted or self.last_status is None or self.addresses == [self.dialed]:
+        if self._route is not None or self._arrived_at is None or self.addresses == [self.dialed]:
             return inf
-        stay = min(max((self._opened_at - self._led_at) / 8, SHORTEST_STAY), FAILOVER_AFTER)
-        return max(self._led_at + FAILOVER_AFTER, self._opened_at + stay)
+        stay = min(max((self._arrived_at - self._led_at) / 8, SHORTEST_STAY), FAILOVER_AFTER)
+        return max(self._led_at + FAILOVER_AFTER, self._arrived_at + stay)
 
     def move_on(self, why: str) -> None:
         """Drop the connection, and try the next address."""
@@ -266,10 +270,10 @@ class NetworkLink(HostConnection):
         for other in list(self._attempts):
             self._end_attempt(other)
         self.dialed, self._refusal = address, None
-        self._opened_at = self._heard_at = now
+        self._heard_at, self._arrived_at = now, None
         self._ping_at = now + PING_INTERVAL
         has_copy = self.copy.is_readable
-        applied = self.last_applied if has_copy else self._seen
+        self._unverified = applied = self.last_applied if has_copy else self._seen
         self._introduce(connection, msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now))
 
     def _on_message(self, body: bytearray) -> None:
@@ -293,6 +297,21 @@ class NetworkLink(HostConnection):
         super().on_status(message)
         known = self.addresses if message.route is None else self._given
         self.addresses = list(dict.fromkeys([*known, *sorted([self.address, *message.status.peers])]))
+        if self._arrived_at is None:
+            self._arrived_at = self.clock()
+        if self._unverified and message.route is not None:
+            self.ask(self._verify)
+
+    def _verify(self, index: int | None) -> None:
+        if index is None:
+            return  # ask again after the next status
+        if index < self._unverified:
+            raise StorageError(
+                f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
+                f"{index}, and this copy is at {self._unverified}. Its directories may have been replaced with older "
+                "copies. Close this dict, and connect again"
+            )
+        self._unverified = 0
 
     @override
     def leave(self) -> None:
