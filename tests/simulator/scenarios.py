@@ -503,14 +503,8 @@ def a_late_acknowledgement(cluster: Cluster) -> None:
     a_leader(cluster)
 
 
-class _OfOneMachine:
-    """A codec that can't decode values on this machine."""
-
-    def encode(self, value: object, /) -> bytes:
-        return encode(value)
-
-    def decode(self, data: bytes, /) -> object:
-        raise LookupError("something is missing on this machine")
+def _fail_to_compare(present: bytes, expected: bytes) -> bool:
+    raise LookupError("something is missing on this machine")
 
 
 def a_node_of_other_settings(cluster: Cluster) -> None:
@@ -521,7 +515,7 @@ def a_node_of_other_settings(cluster: Cluster) -> None:
     odd = next(machine for machine in cluster.machines.values() if machine is not first)
     assert first.node is not None and odd.node is not None
     odd.differs = True
-    odd.node.machine._codec = _OfOneMachine()
+    odd.node.machine._equal = _fail_to_compare
     key, longer = encode_key("key"), b"\xd9\x01a"  # the same text, encoded differently
     writes = [
         Write(cmd.Put(key, encode("a")), 100, lambda: None),

@@ -58,10 +58,19 @@ class EventSource(Stream):
         self._file = self.socket.makefile("rb")
         header = "" if last_id is None else f"Last-Event-ID: {last_id}\r\n"
         self.socket.sendall(f"GET {path}{query} HTTP/1.1\r\nHost: localhost\r\n{header}\r\n".encode())
-        status, *headers = [line.decode().rstrip() for line in iter(self._file.readline, b"\r\n")]
+        try:
+            status, *headers = [line.decode().rstrip() for line in iter(self._head_line, b"\r\n")]
+        except OSError:
+            self.__exit__()
+            raise
         self.status = int(status.split()[1])
         self.headers = dict(line.lower().split(": ", 1) for line in headers)
         super().__init__(self._read() if self.status == 200 else (), last_id)
+
+    def _head_line(self) -> bytes:
+        if not (line := self._file.readline()):
+            raise ConnectionResetError("the server closed the connection before it had answered")
+        return line
 
     def __enter__(self) -> EventSource:
         return self

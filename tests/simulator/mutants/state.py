@@ -119,17 +119,17 @@ def tags_that_keep_their_meaning() -> Replacements:
 def nothing_but_the_log_decides() -> Replacements:
     """The state depends on something other than the log (here: on whether the node has restarted), so nodes differ."""
 
-    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes) -> int:
+    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keeps: bool = False) -> int:
         if not self.items and self.revision > 20:
             self.next_position = 1
-        return original(self, key, encoded, value)
+        return original(self, key, encoded, value, keeps)
 
     def load(self: StateMachine, *arguments: Any, **options: Any) -> None:
         original_load(self, *arguments, **options)
         self.revision += self.applied_index > 0
 
-    original, original_load = StateMachine._store, StateMachine.load
-    yield StateMachine, "_store", store_item
+    original, original_load = StateMachine.store, StateMachine.load
+    yield StateMachine, "store", store_item
     yield StateMachine, "load", load
 
 

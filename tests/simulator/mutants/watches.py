@@ -108,10 +108,10 @@ def wake_who_waits() -> Replacements:
 def the_value_before() -> Replacements:
     """Changes lack the previous value."""
 
-    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes) -> int:
-        revision = original(self, key, encoded, value)
+    def store_item(self: StateMachine, key: Any, encoded: bytes, value: bytes, keeps: bool = False) -> int:
+        revision = original(self, key, encoded, value, keeps)
         self._events[-1] = msgspec.structs.replace(self._events[-1], previous=None)
         return revision
 
-    original = StateMachine._store
-    yield StateMachine, "_store", store_item
+    original = StateMachine.store
+    yield StateMachine, "store", store_item
