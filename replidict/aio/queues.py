@@ -40,8 +40,10 @@ class Stream(BaseStream[V]):
     def append(
         self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: float | None = None
     ) -> Coroutine[Any, Any, int] | None:
-        """Append a value: `await stream.append(value)`, or `stream.append(value, t)` with a transaction. See
-        `replidict.Stream.append`."""
+        """Append a value: `await stream.append(value)`, or `stream.append(value, t)` with a transaction.
+
+        See `replidict.Stream.append`.
+        """
         if t is not None:
             self._append_with(t, value, timeout)
             return None
@@ -178,8 +180,10 @@ class Queue(BaseQueue[V]):
         unique: str | None = None,
         timeout: float | None = None,
     ) -> Coroutine[Any, Any, int] | None:
-        """Add a job: `await jobs.put(value)`, or `jobs.put(value, t)` with a transaction. See
-        `replidict.Queue.put`."""
+        """Add a job: `await jobs.put(value)`, or `jobs.put(value, t)` with a transaction.
+
+        See `replidict.Queue.put`.
+        """
         if t is not None:
             self._put_with(t, value, priority, delay, unique, timeout)
             return None

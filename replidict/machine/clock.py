@@ -89,7 +89,8 @@ class ClusterClock:
     def next_deadline(self) -> int | None:
         """The earliest deadline, or None."""
         earliest = None
-        for deadline in (self.keys.earliest(), self.leases.earliest(), self.jobs.earliest()):
+        for kind in (self.keys, self.leases, self.jobs):
+            deadline = kind.earliest() if kind._heap else None  # every step of a node asks, and most heaps are empty
             if deadline is not None and (earliest is None or deadline < earliest):
                 earliest = deadline
         return earliest

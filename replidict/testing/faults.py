@@ -27,9 +27,10 @@ Failure = NotCommitted | OutcomeUnknown | type[NotCommitted] | type[OutcomeUnkno
 
 _HOUSEKEEPING = (
     *(cmd.OpenLease, cmd.RenewLeases, cmd.EndLeases, cmd.Acquire, cmd.ReleaseLock, cmd.BreakLock),
-    *(cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob),
+    *(cmd.AdoptEntries, cmd.TakeJob, cmd.StartJob, cmd.GiveBackJob),
 )
-"""The commands that `fail_next` ignores: those for leases and locks, and those that take a job or give it back."""
+"""The commands that `fail_next` ignores: those for leases and locks, and those that create a queue or stream, take a
+job or give it back."""
 
 
 def fail_next(d: ReplicatedDict[Any, Any] | AsyncDict[Any, Any], error: Failure, *, applied: bool = False) -> None:

@@ -10,8 +10,18 @@ from typing import Any
 
 import pytest
 
-from replidict import HistoryLost, JobCounts, JobInfo, LeaseLost, ReplicatedDict, ReplidictError
+from replidict import (
+    DecodingError,
+    HistoryLost,
+    JobCounts,
+    JobInfo,
+    LeaseLost,
+    OutcomeUnknown,
+    ReplicatedDict,
+    ReplidictError,
+)
 from replidict.machine.coordination import PIECE
+from replidict.testing import fail_next
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
 
@@ -137,6 +147,23 @@ def test_a_transaction_adds_its_entries_once_or_not_at_all(d):
     d.transact(place, False)
     assert len(runs) == 4 and audit.read() == [(1, "placed")]
     assert [job[:2] for job in jobs.scan()] == [(4, "imported"), (5, "mail")]
+
+
+def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
+    """The command that creates the queue is not the write that `fail_next` means."""
+    fail_next(d, OutcomeUnknown, applied=True)
+    with pytest.raises(OutcomeUnknown), d.transaction() as t:
+        d.queue("q/").put("x", t)
+    wait_until(lambda: len(d.queue("q/")) == 1, "the job is there")
+
+
+def test_a_job_that_no_worker_can_decode_fails(d):
+    """Its error says why."""
+    d.queue("q/").put("text")
+    with pytest.raises(DecodingError):
+        d.queue("q/", type=int, max_attempts=1).get()
+    wait_until(lambda: d.queue("q/").counts().failed, "it has failed")
+    assert d.queue("q/").scan()[0].error.startswith("DecodingError: ")
 
 
 def test_forgetting_the_transaction_is_warned_of(d):
