@@ -239,7 +239,9 @@ def test_other_entries_are_described() -> None:
     ]
     assert [described(cmd.encode(command)) for command, _ in told] == [words for _, words in told]
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
-    composed = {cmd.Update, cmd.Transact, cmd.Expiring, cmd.Fenced}
+    enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
+    assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
+    composed = {cmd.Enqueue, cmd.Update, cmd.Transact, cmd.Expiring, cmd.Fenced}
     assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
 
 
