@@ -245,7 +245,7 @@ class LockRequests:
         request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
         operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
         request.asked = write = Write(operation, size, MethodType(self._answered, request))
-        self._proposals.submit(write)
+        self._proposals.submit(write, is_call=not wait)
 
     @property
     def asked(self) -> bool:

@@ -156,7 +156,7 @@ class Proposals:
         self.waiting = False
         """Set when `step` may be able to send writes."""
         self.called = False
-        """Set by each write except a lease's renewal, and reset by `LocalNode.has_new_calls`."""
+        """Set by each write that `is_call`, and reset by `LocalNode.has_new_calls`."""
         self.unsent = False
         """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
         self.doubt = self.settled = object()
@@ -168,9 +168,10 @@ class Proposals:
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
-    def submit(self, write: Write, *, first: bool = False) -> None:
+    def submit(self, write: Write, *, first: bool = False, is_call: bool = True) -> None:
         """Queue a write. With `first`, it goes to the front of the queue, ahead of the writes that are already waiting.
-        If the node has stopped, raises the error that stopped it."""
+        `is_call` is False for writes that are only part of waiting for a lock or keeping a lease. If the node has
+        stopped, raises the error that stopped it."""
         write.since = self._engine.clock()
         if write.before is not None:
             write.before.since = write.since
@@ -180,14 +181,14 @@ class Proposals:
             self._queue.appendleft(write)
         else:
             self._queue.append(write)
-            if not self.called:  # see below
-                self.called = True
         # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
         if self._failure is not None and self._abandon(write):
             raise_copy(self._failure)
         # Set this only if necessary: without the GIL, threads that set the same attribute wait for each other.
         if not self.waiting:
             self.waiting = True
+        if is_call and not self.called:
+            self.called = True
         self._wake()
 
     def give_up(self, write: Write) -> bool:

@@ -1,6 +1,7 @@
 """The switch interval is lowered only in a busy program, only while calls are under way, and only from its default."""
 
 import os
+import queue
 import subprocess
 import sys
 import threading
@@ -99,7 +100,8 @@ def test_it_is_restored_when_the_program_calms_down(d):
 
 
 def test_waiting_is_no_call(tmp_path, changes):
-    """A busy program waits for a job, a lock and a change, and its leases are renewed, but the interval stays."""
+    """A busy program waits for a job, a lock and a change, and its leases are renewed, but the interval stays. Nor
+    do waits that begin and time out change it."""
     with ThreadPoolExecutor(3) as pool, ReplicatedDict(tmp_path) as d, d.lock("taken", ttl=3):
         node = d._host.node
         waits = [pool.submit(wait) for wait in (d.queue("jobs/", ttl=3).get, d.lock("taken", ttl=3).acquire)]
@@ -109,6 +111,9 @@ def test_waiting_is_no_call(tmp_path, changes):
             wait_until(lambda: monitor(d).is_busy, "the node notices the computing thread")
             index = d.status().applied_index
             wait_until(lambda: d.status().applied_index >= index + 2, "the leases are renewed")
+            with pytest.raises(queue.Empty):
+                d.queue("jobs/", ttl=3).get(timeout=0.2)
+            assert not d.lock("taken", ttl=3).acquire(timeout=0.2)
             assert changes == [] and not any(wait.done() for wait in waits)
 
 
