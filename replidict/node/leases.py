@@ -154,7 +154,7 @@ class HeldLeases:
         try:
             if self._closing:  # check after registering: `end_all` sets this before it looks for leases
                 raise ClosedError("this ReplicatedDict is being closed: it can't take any more leases or locks")
-            self._proposals.submit(write)
+            self._proposals.submit(write, is_call=False)
         except BaseException:
             self._held.pop(lease.id, None)
             raise
@@ -270,7 +270,7 @@ class HeldLeases:
 
         write = Write(operation, 64, answered)
         try:
-            self._proposals.submit(write)
+            self._proposals.submit(write, is_call=False)
         except ReplidictError:
             done()  # the node has stopped
 
@@ -334,7 +334,7 @@ class HeldLeases:
         write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
         # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
         # extends leases that the cluster has already granted.
-        self._proposals.submit(write, first=True)
+        self._proposals.submit(write, first=True, is_call=False)
 
     def elapse(self, seconds: float) -> None:
         """For tests: pretend that the last renewals were sent `seconds` earlier."""
