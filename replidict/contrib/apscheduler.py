@@ -55,7 +55,7 @@ from replidict import (
     Watch,
 )
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import ErrorsWithoutKeys
+from replidict.contrib.opened import ErrorsWithoutKeys, open_dict
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,
@@ -95,7 +95,8 @@ class ReplidictJobStore(BaseJobStore):
         leader: A name for `run_as_leader`: the schedulers elect a leader, and only the leader runs jobs. A paused
             scheduler never leads. With None, there is no election, so you must not run more than one scheduler.
         ttl: Seconds after which another scheduler takes over if the leader has died, as for `run_as_leader`.
-        arguments: The arguments of `ReplicatedDict`, including `path`.
+        arguments: The arguments of `ReplicatedDict`, including `path`. Or `connect=ADDRESSES` and other arguments
+            of `ReplicatedDict.connect`.
 
     Example:
         >>> from apscheduler.schedulers.background import BackgroundScheduler
@@ -120,12 +121,12 @@ class ReplidictJobStore(BaseJobStore):
     ) -> None:
         super().__init__()
         if (d is None) != bool(arguments):
-            raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=...")
+            raise ValueError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
         self._prefix, self._pickle = prefix, pickle
         self._leader, self._ttl = leader, ttl
         self._arguments = arguments
         # Use the `ReplicatedDict` of an `AsyncDict`, because APScheduler does not await coroutines.
-        self._d: ReplicatedDict[str, Any] = ReplicatedDict(**arguments) if d is None else getattr(d, "sync", d)
+        self._d: ReplicatedDict[str, Any] = open_dict(**arguments) if d is None else getattr(d, "sync", d)
         if not isinstance(self._d, ReplicatedDict):
             raise TypeError(f"{d!r} is not a ReplicatedDict: give one, or the arguments to open one: path=...")
         self._open = True
@@ -151,7 +152,7 @@ class ReplidictJobStore(BaseJobStore):
     def start(self, scheduler: Any, alias: str) -> None:
         super().start(scheduler, alias)
         if not self._open:
-            self._d, self._open = ReplicatedDict(**self._arguments), True
+            self._d, self._open = open_dict(**self._arguments), True
         if scheduler is None:
             return
         self._watch = self._d.watch(prefix=self._prefix, resync=True)

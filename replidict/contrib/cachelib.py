@@ -27,7 +27,7 @@ class ReplidictCache(BaseCache):
     """A cachelib cache in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
     Args:
-        d: The dict to keep the cache in, or None if `path` is given. The cache never closes this dict.
+        d: The dict to keep the cache in, or None to open one. The cache never closes this dict.
         path: The directory of the dict to open if `d` is None. If `arguments` contain an `address`, the dict is opened
             immediately, otherwise when the cache is first used.
         prefix: The prefix of this cache's keys. Each cache in the same dict needs a different one.
@@ -37,7 +37,8 @@ class ReplidictCache(BaseCache):
             process's copy: they are faster and need no majority, but may return stale data.
         default_timeout: Seconds until a key expires if the call gives no timeout. With 0, keys don't expire.
         ignore_delete_many_errors: Has no effect: `delete_many` removes all keys, or raises the dict's error.
-        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
+        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
+            `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
     Example:
         >>> cache = ReplidictCache(d)

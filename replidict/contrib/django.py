@@ -52,7 +52,8 @@ class ReplidictCache(BaseCache):
     """A Django cache in a `ReplicatedDict`, shared by all processes and machines of a cluster.
 
     `LOCATION` is the node's directory. `OPTIONS` may contain arguments of `ReplicatedDict` (`share` is True by
-    default), `pickle`, and Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`.
+    default), `pickle`, and Django's `MAX_ENTRIES` (no limit by default) and `CULL_FREQUENCY`. To use a cluster
+    without being a member, leave out `LOCATION`, and give `connect` and other arguments of `ReplicatedDict.connect`.
 
     A read sees every write that has returned in any process, so it needs a majority of the cluster. With
     `"linearizable": False` in `OPTIONS`, reads use this process's copy instead. They are then faster and work without a
@@ -98,7 +99,7 @@ class ReplidictCache(BaseCache):
         return TimedEntries(self._dict)
 
     def open(self) -> None:
-        """Start this machine's node, without waiting for the other machines.
+        """Start this machine's node, without waiting for the other machines. With `connect`, connect now.
 
         Otherwise, the node starts when the cache is first used. In a cluster, call this when the application starts,
         because the other machines may need this node for a majority.
@@ -106,7 +107,8 @@ class ReplidictCache(BaseCache):
         _ = self._dict
 
     def _misconfigured(self, error: Exception) -> ImproperlyConfigured:
-        return ImproperlyConfigured(f"OPTIONS of the cache in {str(self._location)!r}: {error}")
+        where = f" in {str(self._location)!r}" if self._location else ""
+        return ImproperlyConfigured(f"OPTIONS of the cache{where}: {error}")
 
     @override
     def make_and_validate_key(self, key: Any, version: int | None = None) -> str:

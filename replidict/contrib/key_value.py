@@ -57,7 +57,8 @@ class ReplidictStore(
         default_collection: The collection for calls that don't name one.
         linearizable: Whether a read sees every write that has returned in any process. With False, reads use this
             process's copy: they are faster and need no majority, but may return stale data.
-        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
+        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
+            `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
     Example:
         >>> async def main():

@@ -63,14 +63,15 @@ class ReplidictStorage(
 
     Args:
         uri: `replidict:///DIRECTORY`. Its query may contain some of the arguments below:
-            `?address=10.0.0.1:7000&peers=...`.
+            `?address=10.0.0.1:7000&peers=...`. Or `replidict://?connect=10.0.0.1:7000,10.0.0.2:7000`.
         wrap_exceptions: Whether to raise the dict's errors as `limits.errors.StorageError`.
         d: An open dict to use instead of a directory. The storage never closes it.
         prefix: The prefix of this storage's keys. `reset` removes all of them.
         timeout: How long a request waits for a majority, in seconds.
         linearizable: Whether `test` and `get_window_stats` see every request that has been counted in any process.
             With False, they use this process's copy, which may be stale. `hit` is always exact.
-        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
+        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default. Or, instead of a directory,
+            `connect=ADDRESSES` and other arguments of `ReplicatedDict.connect`, which is called on first use.
 
     Example:
         >>> from limits import parse
@@ -100,8 +101,11 @@ class ReplidictStorage(
         arguments |= {name: argument_of(name, text) for name, text in parse_qsl(parts.query)}
         self._prefix, self._timeout = arguments.pop("prefix"), arguments.pop("timeout")
         self._linearizable = linearizable_of(arguments.pop("linearizable"))
-        if parts.netloc or (d is None) == (not parts.path):
-            raise ConfigurationError("give a directory of this machine, replidict:///DIRECTORY, or an open dict, d=")
+        if parts.netloc or (d is not None) + bool(parts.path) + (arguments.get("connect") is not None) != 1:
+            raise ConfigurationError(
+                "give one of these: a directory of this machine, replidict:///DIRECTORY; the nodes to connect to, "
+                "replidict://?connect=HOST:PORT,HOST:PORT; or an open dict, d="
+            )
         self._opener = opener(d, unquote(parts.path) or None, self._prefix, arguments)
 
     def _open(self) -> ReplicatedDict[str, Any]:

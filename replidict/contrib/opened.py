@@ -1,5 +1,5 @@
-"""Opens the dict for adapters that are configured with a directory. Within a process, all adapters with the same
-directory share one dict.
+"""Opens the dict for adapters that are configured with a directory, or with the addresses to connect to. Within a
+process, all adapters with the same directory or the same addresses share one dict.
 
 Keys may be secrets, such as session ids or tokens, so `ErrorsWithoutKeys` strips them from encoding errors.
 """
@@ -10,46 +10,76 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from inspect import signature
 from typing import Any
 
-from replidict import DecodingError, EncodingError, ReplicatedDict
+from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict
 from replidict.paths import expand_home
 
-_SIGNATURE = signature(ReplicatedDict)
+_SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
+
+_NOT_BOTH = "give either a directory or connect=, not both: a connected dict has no directory"
 
 _opened: dict[str, tuple[Mapping[str, Any], ReplicatedDict[str, Any]]] = {}
 _opening = threading.RLock()
 
 
-def completed(path: str | os.PathLike[str], arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments for `ReplicatedDict`, with defaults filled in for any that are missing. `share` is True by
-    default.
+def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> ReplicatedDict[str, Any]:
+    """Return a new dict. The arguments are those of `ReplicatedDict` or, with `connect`, those of its `connect`."""
+    if connect is None:
+        return ReplicatedDict(**arguments)
+    if arguments.pop("path", None):
+        raise TypeError(_NOT_BOTH)
+    return ReplicatedDict.connect(_listed(connect), **arguments)
 
-    Raises `TypeError` if `arguments` contains a name that `ReplicatedDict` does not accept.
+
+def _listed(addresses: str | Iterable[str]) -> list[str]:
+    return (
+        [each.strip() for each in addresses.split(",") if each.strip()] if isinstance(addresses, str) else [*addresses]
+    )
+
+
+def completed(path: str | os.PathLike[str] | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments for `open_dict`, with defaults filled in for any that are missing. For a directory, `share`
+    is True by default.
+
+    Raises `TypeError` if `arguments` contains a name that is not accepted, or both `path` and `connect` are given.
     """
-    bound = _SIGNATURE.bind(os.path.realpath(expand_home(path)), **{"share": True, **arguments})
+    arguments = dict(arguments)
+    if (connect := arguments.pop("connect", None)) is not None:
+        if path:
+            raise TypeError(_NOT_BOTH)
+        bound = _CONNECT_SIGNATURE.bind(connect, **arguments)
+        bound.apply_defaults()
+        return {"connect": _listed(connect), **bound.kwargs}
+    bound = _SIGNATURE.bind(os.path.realpath(expand_home(path or "")), **{"share": True, **arguments})
     bound.apply_defaults()
     return bound.arguments
 
 
 def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
-    """Return this process's dict for a directory. The first call opens it.
+    """Return this process's dict for a directory or for addresses. The first call opens it.
 
     Args:
         arguments: The result of `completed`.
 
     Raises:
-        ValueError: This process has opened the directory with different arguments.
+        ValueError: This process has opened the dict with different arguments.
         ReplidictError: As for `ReplicatedDict`.
     """
-    path = arguments["path"]
+    path = arguments.get("path") or ",".join(map(str, arguments["connect"]))
     if (found := _opened.get(path)) is None:
-        with _opening:
+        # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
+        lock = _opening
+        if not lock.acquire(timeout=arguments["timeout"] if "connect" in arguments else -1):
+            raise ReadTimeout(f"this process has not connected to {path} yet: check that the nodes are reachable")
+        try:
             if (found := _opened.get(path)) is None:
-                found = _opened[path] = arguments, ReplicatedDict(**arguments)
+                found = _opened[path] = arguments, open_dict(**arguments)
+        finally:
+            lock.release()
     if found[0] is not arguments and found[0] != arguments:
         names = ", ".join(name for name in arguments if arguments[name] != found[0][name])
         raise ValueError(f"this process has opened {path!r} with different arguments: give the same {names} everywhere")
@@ -59,33 +89,33 @@ def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
 def opener(
     d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any]
 ) -> Callable[[], ReplicatedDict[str, Any]]:
-    """Return a function that returns an adapter's dict: either `d`, or the dict in the directory `path`.
+    """Return a function that returns an adapter's dict: `d`, the dict in the directory `path`, or a connected one.
 
-    If the dict belongs to a cluster, `opener` opens it immediately, because the other nodes may need this node for a
-    majority. With `share=True`, this starts no threads, so a server can still fork. A standalone dict is opened when
+    If the dict is a member of a cluster, `opener` opens it immediately, because the other nodes may need this node for
+    a majority. With `share=True`, this starts no threads, so a server can still fork. Any other dict is opened when
     the returned function is first called.
 
     Args:
-        d: A `ReplicatedDict` or an `AsyncDict`, or None if `path` is given.
-        path: The directory.
+        d: A `ReplicatedDict` or an `AsyncDict`, or None.
+        path: The directory, or None.
         prefix: The prefix of the adapter's keys.
-        arguments: Other arguments of `ReplicatedDict`; `share=True` is the default.
+        arguments: Other arguments of `open_dict`; `share=True` is the default for a directory.
 
     Raises:
-        TypeError: Not exactly one of `d` and `path` is given, `arguments` is combined with `d`, or `arguments` contains
-            a name that `ReplicatedDict` does not accept.
+        TypeError: Not exactly one of `d`, `path` and `connect` is given, `arguments` is combined with `d`, or
+            `arguments` contains a name that is not accepted.
         ValueError, ReplidictError: As for `ReplicatedDict`, if the dict is opened immediately.
     """
     if not isinstance(prefix, str):
         raise TypeError(f"prefix={prefix!r}: must be a str")
-    if d is None and path is not None:
+    if d is None and (path is not None or arguments.get("connect") is not None):
         complete = completed(path, arguments)
-        if any(complete[name] for name in ("address", "peers", "join")):
+        if any(complete.get(name) for name in ("address", "peers", "join")):
             opened(complete)
         return partial(opened, complete)
     given = getattr(d, "sync", d)
     if not isinstance(given, ReplicatedDict) or path is not None or arguments:
-        raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=...")
+        raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
     return lambda: given
 
 

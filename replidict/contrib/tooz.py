@@ -40,7 +40,7 @@ from replidict import (
     Transaction,
 )
 from replidict.contrib.keys import digest
-from replidict.contrib.opened import argument_of
+from replidict.contrib.opened import argument_of, open_dict
 
 GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
 """`GROUPS` and `MEMBERS` are prefixes of keys in the dict. `LOCKS` and `LEADERS` are prefixes of the names of locks."""
@@ -81,6 +81,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     `ReplicatedDict`.
 
     For example: `replidict:///var/lib/service/coordination?address=10.0.0.1:7000&peers=10.0.0.2:7000,10.0.0.3:7000`.
+    To connect without being a member, leave out the path: `replidict://?connect=10.0.0.1:7000,10.0.0.2:7000`.
     Pass arguments that are not strings, such as `tls`, to `get_coordinator`. As in other drivers, `timeout` is the
     number of seconds after which the memberships and locks of a dead process expire.
     """
@@ -114,10 +115,12 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
     def _start(self) -> None:
         if self._host:
             raise coordination.ToozConnectionError(
-                f"replidict://{self._host}: a node is reached by a directory of this machine: replidict:///DIRECTORY"
+                f"replidict://{self._host}: give a directory of this machine, replidict:///DIRECTORY, or the nodes to "
+                "connect to, replidict://?connect=HOST:PORT,HOST:PORT"
             )
+        defaults: dict[str, Any] = {"share": True} if self._arguments.get("connect") is None else {}
         with _translated():
-            self._d: ReplicatedDict[str, Any] = ReplicatedDict(self._path, **{"share": True, **self._arguments})
+            self._d: ReplicatedDict[str, Any] = open_dict(path=self._path, **defaults | self._arguments)
             try:
                 self._lease: Lease = self._d.lease(self._ttl)
             except BaseException:

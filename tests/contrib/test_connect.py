@@ -1,0 +1,113 @@
+"""Adapters that connect to a cluster instead of opening a directory."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from apscheduler.schedulers.background import BackgroundScheduler
+from django.core.exceptions import ImproperlyConfigured
+from limits.errors import ConfigurationError
+from limits.storage import storage_from_string
+from tooz import coordination
+
+from replidict import ReplicatedDict, ReplidictError
+from replidict.contrib import django
+from replidict.contrib.apscheduler import ReplidictJobStore
+from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.key_value import ReplidictStore
+from replidict.contrib.limits import ReplidictStorage
+from replidict.contrib.opened import close_all
+from tests.support.adapters import close_dicts as close_dicts
+from tests.support.clusters import QUICK, free_addresses
+from tests.support.wire import SECRET
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def d(tmp_path, monkeypatch):
+    """A node with a secret. The adapters must create no file."""
+    (here := tmp_path / "here").mkdir()
+    monkeypatch.chdir(here)
+    with ReplicatedDict(tmp_path / "d", address=free_addresses(1)[0], secret=SECRET, options=QUICK) as opened:
+        assert opened.wait_ready(60)
+        yield opened
+        close_all()
+    assert not list(here.iterdir())
+
+
+def prefixes(d):
+    d.barrier()
+    return {key.partition("/")[0] for key in d}
+
+
+def test_caches_and_limits_share_one_connection(d):
+    """Settings, arguments and URIs take `connect`, as a string or a list. The first address may be dead."""
+    addresses = [free_addresses(1)[0], d.status().address]
+    joined = ",".join(addresses)
+    for_django = django.ReplidictCache("", {"OPTIONS": {"connect": addresses, "secret": SECRET}})
+    cache = ReplidictCache(connect=joined, secret=SECRET)
+    store = ReplidictStore(connect=tuple(addresses), secret=SECRET)
+    storage = storage_from_string(f"replidict://?connect={joined}", secret=SECRET)
+    in_a_loop = storage_from_string(f"async+replidict://?connect={joined}", secret=SECRET)
+
+    async def main():
+        await store.put("key", {"a": 1})
+        return await store.get("key"), await in_a_loop.incr("key", 60)
+
+    for_django.set("key", 1)
+    cache.set("key", 2)
+    assert (for_django.get("key"), cache.get("key"), storage.incr("key", 60)) == (1, 2, 1)
+    assert asyncio.run(main()) == ({"a": 1}, 2)
+    assert prefixes(d) >= {"django.cache", "cachelib", "key_value", "limits"}
+    assert for_django._dict is cache._open() is store._open() is storage._open()
+    assert len(d.members()) == 1
+
+
+def test_tooz(d):
+    """A coordinator connects through its URL."""
+    coordinator = coordination.get_coordinator(f"replidict://?connect={d.status().address}", b"me", secret=SECRET)
+    coordinator.start()
+    try:
+        coordinator.join_group_create(b"group")
+        with coordinator.get_lock(b"lock"):
+            assert prefixes(d) == {"tooz"} and len(d.locks()) == 1
+    finally:
+        coordinator.stop()
+
+
+def test_apscheduler(d):
+    """A job store connects, and connects again when its scheduler is restarted."""
+    store = ReplidictJobStore(connect=d.status().address, secret=SECRET)
+    for number in range(2):
+        scheduler = BackgroundScheduler(timezone="UTC", jobstores={"default": store})
+        scheduler.start(paused=True)
+        scheduler.add_job("os:getpid", "interval", hours=1, id=str(number))
+        scheduler.shutdown()
+    assert sorted(d.sub("apscheduler/")) == ["0", "1"]
+
+
+def test_an_adapter_connects_on_first_use(tmp_path):
+    """An application starts while the cluster is down, and its cache works once the cluster is up."""
+    (address,) = free_addresses(1)
+    cache = ReplidictCache(connect=address, timeout=1.0)
+    with pytest.raises(ReplidictError):
+        cache.get("key")
+    with ReplicatedDict(tmp_path, address=address, options=QUICK) as d:
+        assert d.wait_ready(60) and cache.set("key", 1)
+        close_all()
+
+
+def test_connect_excludes_a_directory(tmp_path):
+    """A directory, or an argument that only a member has, is refused together with `connect`."""
+    (address,) = free_addresses(1)
+    for make in (ReplidictCache, ReplidictStore, ReplidictJobStore):
+        with pytest.raises(TypeError, match="not both"):
+            make(path=tmp_path, connect=address)
+        with pytest.raises(TypeError, match="peers"):
+            make(connect=address, peers=[address])
+    with pytest.raises(ImproperlyConfigured, match="not both"):
+        django.ReplidictCache(tmp_path, {"OPTIONS": {"connect": address}})
+    with pytest.raises(ConfigurationError, match="one of these"):
+        ReplidictStorage(f"replidict://{tmp_path}?connect={address}")
