@@ -2,9 +2,9 @@
 
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
-NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers. Prints
-each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken; `violations` in the summary
-says which one, and how.
+NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers,
+connected. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken;
+`violations` in the summary says which one, and how.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--within", 3.0, "seconds that a call may take"),
         ("--node-within", 1.5, "... after the node was killed"),
     ],
+    "connected": [SECONDS, SEED],
     "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
 }
 

@@ -22,6 +22,7 @@ from pathlib import Path
 import yaml
 
 from tests.support.clusters import wait_until
+from tests.support.namespaces import ip, make_bridge
 from tests.support.serving import COMMAND, ROOT, environment
 
 SERVICE = yaml.safe_load((ROOT / "deploy" / "machine.yaml").read_text())["services"]["node"]
@@ -55,10 +56,6 @@ asyncio.run(main())
 """Forwards the published ports to a container, as Docker's proxy does."""
 
 CONTAINER = 'mount --bind "$1" /etc/hosts && hostname "$2" && shift 2 && exec "$@"'
-
-
-def ip(words: str) -> None:
-    subprocess.run(["ip", *words.split()], check=True)
 
 
 class Machine:
@@ -167,12 +164,8 @@ def load(machines: list[Machine]) -> Iterator[list[str]]:
 def main(root: Path) -> None:
     """Found a cluster, replace the containers one by one under load, then kill all nodes and restart them with new
     addresses."""
-    subprocess.run("mount -t tmpfs none /run && mkdir /run/netns", shell=True, check=True)
+    make_bridge("10.0.0.254")
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *NAMES], check=True, capture_output=True)
-    ip("link set lo up")
-    ip("link add lan type bridge")
-    ip("addr add 10.0.0.254/16 dev lan")
-    ip("link set lan up")
     machines = [Machine(root, number) for number in (1, 2, 3)]
     for machine in machines:
         machine.move(0)

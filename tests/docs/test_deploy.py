@@ -21,6 +21,7 @@ from kubernetes_validate import validate
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.server.open_node import REVOKE_TIMEOUT
 from tests.support.clusters import wait_until
+from tests.support.namespaces import IN_NAMESPACES, skip_without_namespaces
 from tests.support.serving import ROOT, Serve, all_closed, code, curl, is_ready, ports, run
 from tools.container_context import in_context
 
@@ -118,13 +119,8 @@ def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
 def test_three_machines(tmp_path: Path) -> None:
     """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
     containers are replaced one by one, recovers when all restart with new addresses, and loses no write."""
-    apart = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--kill-child", "--mount-proc"]
-    apart += [] if os.geteuid() == 0 else ["--map-root-user"]
-    needed = "mount -t tmpfs none /run && mkdir /run/netns && ip netns add a && ip link add lan type bridge"
-    tried = subprocess.run(shlex.join([*apart, "sh", "-c", needed]), shell=True, capture_output=True, text=True)
-    if tried.returncode != 0:
-        pytest.skip(f"there can be no network namespaces here: {tried.stderr.strip()}")
-    story = [*apart, sys.executable, "-m", "tests.docs.machines", str(tmp_path)]
+    skip_without_namespaces()
+    story = [*IN_NAMESPACES, sys.executable, "-m", "tests.docs.machines", str(tmp_path)]
     told = subprocess.run(story, cwd=ROOT, capture_output=True, text=True, timeout=400)
     assert told.returncode == 0, told.stderr
 

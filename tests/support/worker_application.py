@@ -4,6 +4,8 @@
     export SHARED_DICT
     gunicorn tests.support.worker_application:app
 
+With `"connect": [...]` and `"timeout"`, the workers connect to these nodes instead.
+
 Each answer is JSON: the process that served the request, the result, and what this process has found wrong.
 """
 
@@ -21,9 +23,12 @@ from urllib.parse import parse_qsl
 from replidict import HistoryLost, Options, ReplicatedDict, ReplidictError
 
 CONFIG = json.loads(os.environ["SHARED_DICT"])
-d = ReplicatedDict[str, Any](
-    **{"share": True, "timeout": 10.0, **CONFIG, "options": Options(**CONFIG.get("options", {}))}
-)
+if "connect" in CONFIG:
+    d = ReplicatedDict[str, Any].connect(CONFIG["connect"], timeout=CONFIG["timeout"])
+else:
+    d = ReplicatedDict[str, Any](
+        **{"share": True, "timeout": 10.0, **CONFIG, "options": Options(**CONFIG.get("options", {}))}
+    )
 
 
 class Seen:
