@@ -67,6 +67,7 @@ class Jobs:
         self._flask_writes: list[float] = []
         self._following = threading.Event()
         self._watches: list[Any] = []
+        self._clients = [store]
 
     def status(self) -> dict[str, Any]:
         return {**self._store.status(), "rss": resident_bytes()}
@@ -74,6 +75,11 @@ class Jobs:
     def node_process(self) -> int:
         store: Any = self._store  # only replidict has one
         return int(store.node_process())
+
+    def connect_more(self, *, addresses: list[str], total: int) -> None:
+        """Connect to these nodes in turn, until this process has `total` clients."""
+        while len(self._clients) < total:
+            self._clients.append(open_store("replidict", {"connect": addresses[len(self._clients) % len(addresses)]}))
 
     def writes(self, *, threads: int, seconds: float, value_bytes: int = 100, keys: int = 1000) -> dict[str, Any]:
         """Write to `keys` different keys, from several threads."""

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
+from time import perf_counter
 from typing import Any
 
 from typing_extensions import override
@@ -16,23 +17,31 @@ from replidict.api.internals import let_attach
 from replidict.transport import unix
 
 
+def _open(config: dict[str, Any]) -> ReplicatedDict[str, Value]:
+    if "connect" in config:
+        return ReplicatedDict.connect(config["connect"], timeout=120)
+    tls = config.get("tls")
+    return ReplicatedDict(
+        config["path"],
+        address=config.get("address"),
+        peers=config.get("peers", ()),
+        join=config.get("join"),
+        secret=config.get("secret"),
+        tls=TLS(cert=tls[0], key=tls[1], ca=tls[2]) if tls else None,
+        share=config.get("share", False),
+        leader_priority=config.get("leader_priority", 1),
+        options=Options(**config.get("options", {})),
+    )
+
+
 class Replidict:
-    """A node in this process."""
+    """A node in this process, or a client that is connected to one."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._installed = _Installations()
-        tls = config.get("tls")
-        self.dict: ReplicatedDict[str, Value] = ReplicatedDict(
-            config["path"],
-            address=config.get("address"),
-            peers=config.get("peers", ()),
-            join=config.get("join"),
-            secret=config.get("secret"),
-            tls=TLS(cert=tls[0], key=tls[1], ca=tls[2]) if tls else None,
-            share=config.get("share", False),
-            leader_priority=config.get("leader_priority", 1),
-            options=Options(**config.get("options", {})),
-        )
+        began = perf_counter()
+        self.dict = _open(config)
+        self._opened_in = perf_counter() - began
         if config.get("lets_attach"):
             let_attach(self.dict)
         # Use the dict's own methods: one more call would show in the figures of `get`.
@@ -80,7 +89,8 @@ class Replidict:
     def status(self) -> dict[str, Any]:
         status = self.dict.status()
         votes = status.role in ("leader", "follower", "candidate")
-        return {**asdict(status), "votes": votes, "snapshots_installed": self._installed.count}
+        more = {"votes": votes, "snapshots_installed": self._installed.count, "opened_in": self._opened_in}
+        return asdict(status) | more
 
 
 class _Installations(logging.Handler):
