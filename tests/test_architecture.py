@@ -65,7 +65,7 @@ NEVER = {
     "api": {"aio", "server", "node", "client", "storage", "machine", "protocol"},
     "aio": {"api", "server", "node", "client", "machine"},
     "http": {"api", "aio", "contrib.prometheus", "machine", "node.operations"},
-    "command": {"client", "protocol", "storage", "machine"},
+    "command": {"api", "client", "protocol", "storage", "machine"},
 }
 """Folders that may not import everything below them, and what they may, besides themselves and the bottom layer."""
 

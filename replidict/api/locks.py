@@ -19,11 +19,12 @@ from replidict.errors import (
 from replidict.logging_thread import Logger
 from replidict.machine.locks import EXCLUSIVE
 from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import rounded, why_unanswered
+from replidict.node.calls import NOTHING, rounded, why_unanswered
 from replidict.node.local_node import LocalNode
 from replidict.node.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
 from replidict.node.proposals import result_of
 from replidict.node.waiting import Pending, Steps, Waiter
+from replidict.status import LockInfo
 from replidict.threads import in_node_thread
 
 logger = Logger(__name__)
@@ -165,6 +166,11 @@ def is_held(held: Held | None) -> bool:
     return True
 
 
+def renewed_at(held: Held) -> float:
+    """Return when the last acknowledged renewal of a lock was sent, by this machine's clock."""
+    return held._request.lease.counts_from
+
+
 def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     """Release a lock, and wait up to `seconds` until the release is applied. A node's thread does not wait. Raises
     `LockLost` if the lock had already been lost."""
@@ -258,6 +264,13 @@ def _log_unanswered(node: LocalNode, name: str, seconds: float, wait: bool) -> N
             rounded(seconds),
             why_unanswered(node, seconds),
         )
+
+
+def current_holders(waiter: Waiter, name: str, seconds: float) -> Steps[tuple[LockInfo, ...]]:
+    """Return who holds a lock once the requests that this process has withdrawn are gone. Raises `NotCommitted` or
+    `OutcomeUnknown` if no majority answers within `seconds`."""
+    yield from waiter.write(NOTHING, seconds)  # a write, unlike a read, is applied after the withdrawals
+    return waiter.node.lock_infos(name)
 
 
 def check_flag(value: object, name: str) -> None:

@@ -18,6 +18,7 @@ from replidict.command.export import export
 from replidict.command.import_file import import_file
 from replidict.command.jobs import jobs
 from replidict.command.keys import delete, get, increment, keys, set_value, watch
+from replidict.command.lock import lock
 from replidict.command.options import PATH, Protection, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
@@ -114,7 +115,7 @@ def serve(
 # The command group `replidict`.
 
 
-SILENT = {"set", "delete", "serve"}
+SILENT = {"set", "delete", "serve", "lock"}
 """Commands that print no result by default, so they also work if standard output is closed."""
 
 
@@ -143,6 +144,8 @@ class _Commands(click.Group):
                     hint = f"the prefix is an argument: {command} PREFIX"
                 elif command == "set" and not error.possibilities:
                     hint = "if it is the value, write -- before it: set KEY -- -5"
+                elif command == "lock" and not error.possibilities:
+                    hint = "if it belongs to the command, write -- before that: lock NAME -- COMMAND"
                 else:
                     raise
                 raise click.NoSuchOption(option, f"No such option {option}: {hint}", ctx=error.ctx) from None
@@ -158,7 +161,7 @@ def main(ctx: click.Context) -> None:
 
 
 _COMMANDS: Sequence[click.Command] = [
-    serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, locks, break_lock,
+    serve, status, get, set_value, increment, delete, keys, watch, export, import_file, jobs, lock, locks, break_lock,
     members, add, remove, transfer, backup, restore, recover, inspect_node, bench,
 ]  # fmt: skip
 for _command in _COMMANDS:

@@ -162,22 +162,32 @@ as_json_option = click.option(
 )
 
 
+def node_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the connection options to a command, which receives them as `node`, `timeout` and `protection`."""
+    node = click.option(
+        "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
+        help="Node to use, or a comma-separated list of nodes to try.",
+    )  # fmt: skip
+    timeout = click.option(
+        "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
+        help="Time limit for each reply.",
+    )  # fmt: skip
+    return node(timeout(protected(command)))
+
+
+def nodes_of(option: str) -> list[str]:
+    """Return the addresses in the value of `--node`."""
+    return [member_of(each.strip()) for each in option.split(",") if each.strip()] or [member_of(option)]
+
+
 def reaching(command: Callable[..., None]) -> Callable[..., None]:
     """Add the connection options to a command. The command receives a function as its argument `connect`:
     `connect()` connects to the node that the user chose, and `connect(address)` to the node at that address."""
 
-    @click.option(
-        "--node", envvar="REPLIDICT_NODE", default=DEFAULT_NODE, show_default=True, metavar="HOST:PORT",
-        help="Node to use, or a comma-separated list of nodes to try.",
-    )  # fmt: skip
-    @click.option(
-        "--timeout", type=Seconds(0, TIMEOUT_MAX), default=10.0, show_default=True, metavar="SECONDS",
-        help="Time limit for each reply.",
-    )  # fmt: skip
-    @protected
+    @node_options
     @functools.wraps(command)
     def wrapped(node: str, timeout: float, protection: Protection, **rest: Any) -> None:
-        nodes = [member_of(each.strip()) for each in node.split(",") if each.strip()] or [member_of(node)]
+        nodes = nodes_of(node)
         exposed = [each for each in nodes if not is_loopback(split_address(each)[0])]
         security = security_for((exposed or nodes)[0], **protection)
 

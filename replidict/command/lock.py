@@ -1,0 +1,216 @@
+"""`replidict lock`: runs a command while it holds a lock.
+
+Rules:
+
+1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command's process group gets
+   SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, it gets SIGKILL.
+2. The lock is released only after the whole group has ended. Processes that outlive the command get SIGTERM, and
+   SIGKILL a second later.
+3. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
+   exit status is then `LOST`.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from math import inf
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from replidict.api.internals import core_of
+from replidict.api.locks import Held, Lock, current_holders, is_held, lock_spec, renewed_at
+from replidict.api.replicated_dict import ReplicatedDict
+from replidict.client import UnreachableError
+from replidict.command.literals import shown, utf8
+from replidict.command.options import Protection, Seconds, node_options, nodes_of
+from replidict.command.output import NO_ANSWER, Failure
+from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReplidictError
+from replidict.options import CLOCK_DRIFT
+from replidict.threads import clock
+
+if TYPE_CHECKING and sys.platform != "win32":
+    from replidict.command.process_group import ProcessGroup
+else:
+    ProcessGroup = Any
+
+BUSY, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
+"""The exit statuses that only this command has. 75 is `EX_TEMPFAIL`, and the last two are those of a shell."""
+
+START_BEFORE, TERMINATE_AT, KILL_AT = 0.5, 0.7, 1 - CLOCK_DRIFT
+"""Fractions of the ttl (rule 1). The command is not started if the last renewal is older than `START_BEFORE`."""
+
+SHORTEST_TTL = 0.1
+"""With a shorter ttl, a lock may expire each time before the command can start."""
+
+LEFTOVER_SECONDS = 1.0
+"""How long processes that outlive the command have to end (rule 2)."""
+
+CONFIRM_SECONDS = 3.0
+"""After a wait in vain, how long a majority has to confirm that somebody else holds the lock."""
+
+POLL_SECONDS = 0.05
+"""The longest time between two looks at the lock and the command."""
+
+PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGTSTP")
+
+
+@click.command()
+@click.argument("name", type=utf8)
+@click.argument("command", metavar="-- COMMAND [ARGUMENT]...", nargs=-1, type=click.UNPROCESSED)
+@click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
+@click.option("--wait", type=Seconds(0), metavar="SECONDS", help="Give up after this time, instead of never.")
+@click.option(
+    "--ttl", type=Seconds(SHORTEST_TTL), default=10.0, show_default=True, metavar="SECONDS",
+    help="How long a dead holder keeps it.",
+)  # fmt: skip
+@node_options
+def lock(
+    name: str,
+    command: tuple[str, ...],
+    no_wait: bool,
+    wait: float | None,
+    ttl: float,
+    node: str,
+    timeout: float,
+    protection: Protection,
+) -> None:
+    """Run a command while holding a lock.
+
+    The exit status is the command's, 75 if somebody else has the lock, 6 if the cluster can't be reached, or 76 if the
+    lock could not be kept. The command finds its fencing token in REPLIDICT_LOCK_TOKEN.
+    """
+    if not command:
+        raise click.UsageError("give the command to run: replidict lock NAME -- COMMAND")
+    if no_wait and wait is not None:
+        raise click.UsageError("give either --no-wait or --wait, not both")
+    if sys.platform == "win32":
+        raise Failure("lock needs process groups, which Windows lacks: use d.lock() in a Python program instead")
+    from replidict.command.process_group import ProcessGroup
+
+    info = os.fsencode(os.path.basename(command[0])).decode(errors="replace")[:100]  # arguments may be secret
+    lock_spec(name, ttl, False, info)  # check the arguments before connecting
+    with (
+        _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
+        closing(ProcessGroup()) as group,
+        _connect(nodes_of(node), timeout, protection) as d,
+    ):
+        d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
+        wanted = d.lock(name, ttl=ttl, info=info)
+        held = _acquire(d, wanted, ttl, 0.0 if no_wait else inf if wait is None else wait)
+        with closing(group):  # before the dict is closed, which frees the lock
+            status = _run(group, command, held, ttl)
+        try:
+            wanted.release()
+        except LockLost as error:
+            raise Failure(f"{error}. The command has exited with status {status}", LOST) from error
+    raise click.exceptions.Exit(status)
+
+
+def _connect(nodes: list[str], timeout: float, protection: Protection) -> ReplicatedDict[Any, Any]:
+    try:
+        return ReplicatedDict.connect(nodes, timeout=timeout, **protection)
+    except ReplidictError as error:
+        if type(error) is ReplidictError:  # subclasses, such as `SecurityError`, have statuses of their own
+            raise UnreachableError(str(error)) from error
+        raise
+
+
+@contextmanager
+def _handling(numbers: Iterable[int], handler: Callable[[int], object]) -> Iterator[None]:
+    """Handle signals during a `with` block, except those that are ignored, as SIGHUP is under `nohup`."""
+    before = {number: old for number in numbers if (old := signal.getsignal(number)) != signal.SIG_IGN}
+    try:
+        for number in before:
+            signal.signal(number, lambda number, _: handler(number))
+        yield
+    finally:
+        for number, old in before.items():
+            signal.signal(number, old)
+
+
+def _give_up(number: int) -> None:
+    """Exit through an exception, so that the request for the lock is withdrawn and doesn't hold up others."""
+    raise SystemExit(128 + number)
+
+
+def _acquire(d: ReplicatedDict[Any, Any], wanted: Lock, ttl: float, seconds: float) -> Held:
+    """Wait for the lock for up to `seconds`. Raises `Failure` if somebody else has it, or there is no majority."""
+    deadline = clock() + seconds
+    while True:
+        if not wanted.acquire(timeout=None if seconds > threading.TIMEOUT_MAX else max(deadline - clock(), 0.0)):
+            _fail_unless_free(d, wanted.name)
+            continue
+        held = wanted.held
+        assert held is not None
+        while clock() > renewed_at(held) + START_BEFORE * ttl and not held.lost.wait(POLL_SECONDS):
+            pass
+        if is_held(held):
+            return held
+        with suppress(LockLost):
+            wanted.release()
+        if clock() > deadline:
+            raise Failure(f"the lock {held.name!r} was lost before the command could start: use a longer --ttl", LOST)
+
+
+def _fail_unless_free(d: ReplicatedDict[Any, Any], name: str) -> None:
+    """Find out why a lock was not acquired, and raise `Failure`. Returns if the lock has become free meanwhile."""
+    core = core_of(d)
+    try:
+        holders = core.run(current_holders, name, min(core.timeout, CONFIRM_SECONDS))
+    except (NotCommitted, OutcomeUnknown) as error:
+        why = f"the lock {name!r} was not acquired, because no majority of the cluster could be reached"
+        raise Failure(why, NO_ANSWER) from error
+    if holders:
+        holder = shown(f"{holders[0].holder} {holders[0].info}".strip())
+        raise Failure(f"the lock {name!r} is held by {holder}", BUSY)
+
+
+def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) -> int:
+    """Run the command, pass signals on to it, and return its exit status. Raises `Failure` if it can't be started, or
+    has to be ended for the sake of the lock."""
+    assert sys.platform != "win32"
+    signals = SimpleQueue[int]()
+    held.on_lost(partial(signals.put, signal.SIGCHLD))  # only wakes the loop
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the command's status is discarded
+    with _handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
+        try:
+            group.start(
+                command, os.environ | {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl
+            )
+        except OSError as error:
+            status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+            raise Failure(f"can't run {command[0]!r}: {error.strerror}", status) from error
+        was_terminated, leftovers_until = False, inf
+        while True:
+            exited = group.poll()
+            group.follow_stop(partial(is_held, held))
+            try:
+                held.check()
+            except LockLost as error:
+                raise Failure(f"{error}. The command was killed", LOST) from error
+            renewed = renewed_at(held)
+            group.kill_at(renewed + KILL_AT * ttl)
+            if exited is not None:
+                if not group.send(signal.SIGTERM if leftovers_until == inf else 0) or clock() >= leftovers_until:
+                    break
+                leftovers_until = min(leftovers_until, clock() + LEFTOVER_SECONDS)
+            elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
+                was_terminated = group.send(signal.SIGTERM)
+            with suppress(Empty):
+                if (number := signals.get(timeout=min(POLL_SECONDS, ttl / 50))) != signal.SIGCHLD:
+                    group.send(number)
+    if was_terminated:
+        raise Failure(
+            f"the lock {held.name!r} was not renewed for {TERMINATE_AT * ttl:.3g} s, so the command got SIGTERM. It "
+            f"has exited with status {exited}. Check that a majority can be reached, or use a longer --ttl",
+            LOST,
+        )
+    return exited

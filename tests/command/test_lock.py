@@ -1,0 +1,250 @@
+"""`replidict lock`, as a real process that runs real commands."""
+
+from __future__ import annotations
+
+import os
+import random
+import select
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from replidict import ReplicatedDict
+from replidict.threads import clock
+from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
+from tests.support.command import run
+from tests.support.processes import processes, start_all
+from tests.support.serving import COMMAND, environment
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")]
+
+FAMILY = "sleep 600 & echo $$ $!; wait"
+"""A script that prints its own process id and that of its child."""
+
+
+@pytest.fixture
+def d(tmp_path):
+    with ReplicatedDict(tmp_path / "d", address=free_addresses(1)[0], options=QUICK, timeout=60) as opened:
+        assert opened.wait_ready(60)
+        yield opened
+
+
+@pytest.fixture
+def start():
+    """A function that starts `replidict lock job` with a shell script. Its processes are killed after the test."""
+    with ExitStack() as stack:
+
+        def start(node, script, *options, **how):
+            address = node if isinstance(node, str) else node.status().address
+            command = ["sh", "-c", script] if isinstance(script, str) else script
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+            process = subprocess.Popen(
+                [COMMAND, "lock", "job", "--node", address, *options, "--", *command],
+                env=environment({}), text=True, process_group=0, **pipes | how,
+            )  # fmt: skip
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def state_of(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return "Z"
+
+
+def wait_until_gone(pids):
+    assert pids
+    wait_until(lambda: all(state_of(pid) == "Z" for pid in pids), "the command's processes have ended", 30)
+
+
+def test_streams_token_and_status(d, start):
+    """The command has the lock, its token, and the streams and descriptors of `replidict`, which exits with its status.
+    Processes that it leaves behind are ended before the lock is released."""
+    reading, writing = os.pipe()
+    script = f"""trap '' TERM; sleep 600 & echo $! $REPLIDICT_LOCK_TOKEN; cat; echo err >&2; echo 3 >/dev/fd/{writing}
+        exit 42"""
+    with open(reading) as third:
+        process = start(d, script, pass_fds=[writing])
+        os.close(writing)
+        child, token = process.stdout.readline().split()
+        assert [(each.name, each.token, each.info) for each in d.locks()] == [("job", int(token), "sh")]
+        assert process.communicate("in", 60) == ("in", "err\n") and third.read() == "3\n"
+    assert process.returncode == 42 and not d.locks()
+    wait_until_gone([child])
+
+
+def test_a_lock_that_somebody_else_holds(d, start):
+    """Without the lock, the command is not run and the status is 75. A waiter that is terminated leaves the queue."""
+    with d.lock("job", info="by hand"):
+        for options in (["--no-wait"], ["--wait", "0.01"]):
+            done = run(d, "lock", "job", *options, "--", "false")
+            assert done.exit_code == 75 and "by hand" in done.stderr
+        leaving, staying = start(d, "echo ran", "--ttl", "600"), start(d, "echo ran")
+        wait_until(lambda: d.locks()[0].waiters == 2, "both wait")
+        leaving.terminate()
+        assert (leaving.wait(60), leaving.stdout.read(), d.locks()[0].waiters) == (143, "", 1)
+    assert (staying.wait(60), staying.stdout.read()) == (0, "ran\n")
+
+
+def test_other_failures_have_other_statuses(d, tmp_path):
+    """A cluster that can't be reached, a command that can't be run and a wrong command line never look like 75."""
+    quickly = ["lock", "job", "--no-wait", "--timeout", "0.3", "--", "true"]
+    assert run(free_addresses(1)[0], *quickly).exit_code == 6
+    with without_a_quorum(tmp_path) as alone:
+        assert run(alone, *quickly).exit_code == 6
+    assert run(d, "lock", "job", "--", tmp_path / "absent").exit_code == 127
+    assert run(d, "lock", "job", "--", tmp_path).exit_code == 126
+    assert not d.locks()
+    for wrong in (["job"], ["", "true"], ["job", "--no-wait", "--wait", "1", "true"], ["job", "--ttl", "inf", "true"]):
+        assert run(d, "lock", *wrong).exit_code == 2
+    assert "write -- before" in run(d, "lock", "job", "ls", "-l").stderr
+
+
+def test_signals_are_passed_on(d, start):
+    """The command gets the signals of `replidict`. If one kills it, the status is 128 plus the signal's number."""
+    names = ["HUP", "INT", "QUIT", "USR1", "USR2"]
+    program = f"""if True:
+        import os, signal
+        numbers = [signal.Signals["SIG" + name] for name in {names}]
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        print("ready", flush=True)
+        while True:
+            print(signal.Signals(signal.sigwait(numbers)).name, flush=True)"""
+    process = start(d, [sys.executable, "-c", program], preexec_fn=default_signals)
+    assert process.stdout.readline() == "ready\n"
+    for name in names:
+        process.send_signal(signal.Signals[f"SIG{name}"])
+        assert process.stdout.readline() == f"SIG{name}\n"
+    process.terminate()
+    assert process.wait(60) == 143 and not d.locks()
+
+
+def default_signals():
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):  # they are ignored if the tests run in the background
+        signal.signal(number, signal.SIG_DFL)
+
+
+def test_the_group_dies_with_replidict(d, start):
+    """After `kill -9`, the command and its children are killed long before the lock expires, also under `timeout`."""
+    process = start(d, ["timeout", "600", "sh", "-c", f"trap '' TERM HUP; {FAMILY}"], "--ttl", "600")
+    pids = process.stdout.readline().split()
+    os.killpg(process.pid, signal.SIGKILL)
+    wait_until_gone(pids)
+
+
+def test_break_lock(d, start):
+    """`break-lock` kills the group at once."""
+    process = start(d, f"trap '' TERM; {FAMILY}", "--ttl", "600")
+    pids = process.stdout.readline().split()
+    assert d.break_lock("job", token=d.locks()[0].token)
+    assert process.wait(60) == 76 and "break_lock" in process.stderr.read()
+    wait_until_gone(pids)
+
+
+def test_without_renewals(d, start):
+    """If the cluster hangs, the group gets SIGTERM and later SIGKILL. Exiting with 0 after SIGTERM is no success."""
+    stubborn = start(d, "trap 'echo TERM' TERM; echo $$; while :; do sleep 0.05; done", "--ttl", "3", "--timeout", "3")
+    pid = stubborn.stdout.readline().strip()
+    with standing_still(d):
+        began = clock()
+        assert stubborn.stdout.readline() == "TERM\n"
+        assert clock() - began > 1, "the last renewal was about a third of the ttl ago at most"
+        wait_until_gone([pid])
+    assert stubborn.wait(60) == 76
+    willing = start(d, f"trap 'exit 0' TERM; {FAMILY}", "--ttl", "2", "--timeout", "3")
+    pids = willing.stdout.readline().split()
+    with standing_still(d):
+        wait_until_gone(pids)
+    assert willing.wait(60) == 76
+
+
+def test_a_paused_replidict(d, start):
+    """The group is killed even if `replidict` itself is paused."""
+    process = start(d, FAMILY, "--ttl", "2")
+    pids = process.stdout.readline().split()
+    process.send_signal(signal.SIGSTOP)
+    wait_until_gone(pids)
+    process.send_signal(signal.SIGCONT)
+    assert process.wait(60) == 76
+
+
+def test_a_terminal(d):
+    """In an interactive shell, the command reads the terminal, also in a pipeline, and Ctrl-Z, `fg` and Ctrl-C work."""
+    import pty
+
+    ours, theirs = pty.openpty()
+    settings = environment({"REPLIDICT_NODE": d.status().address, "PS1": "prompt> ", "HISTFILE": "", "TERM": "dumb"})
+    bash = ["setsid", "--ctty", "bash", "--norc", "-i"]
+    shell = subprocess.Popen(bash, stdin=theirs, stdout=theirs, stderr=theirs, env=settings, preexec_fn=default_signals)
+    os.close(theirs)
+
+    def send(keys, *expected):
+        os.write(ours, keys.encode())
+        seen = ""
+        while not all(each in seen for each in expected):
+            assert select.select([ours], [], [], 30)[0], f"no {expected} in {seen!r}"
+            seen += os.read(ours, 4096).decode()
+
+    echo = f"{COMMAND} lock job -- sh -c 'echo ready$?; while read line; do echo got-$line; done'"
+    try:
+        send("set -o pipefail; echo begun$?\n", "begun0")
+        for pipeline in ("", " | cat"):
+            send(f"{echo}{pipeline}\n", "ready0")
+            send("one\n", "got-one")
+            send("\x1a", "Stopped", "prompt> ")
+            send("fg\n", "lock job")
+            send("two\n", "got-two")
+            send("\x03", "prompt> ")
+            send("echo status-$?\n", "status-130")
+            assert not d.locks()
+        send(f"sh -c '{COMMAND} lock job -- true; echo done$?; read line; echo back-$line'\n", "done0")
+        send("three\n", "back-three")
+    finally:
+        os.close(ours)
+        shell.kill()
+        shell.wait()
+
+
+def test_commands_never_overlap(tmp_path, start):
+    """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also
+    take a lock of the kernel, which they can't get while any process of another command is alive."""
+    journal, rng = tmp_path / "journal", random.Random(1)
+    work = f"echo $REPLIDICT_LOCK_TOKEN $PPID $$ >> {journal}; trap '' TERM; sleep 600 & wait"
+    script = f"exec 9> {tmp_path}/flock; flock -n 9 || echo overlap 0 0 >> {journal}; {work}"
+    journal.touch()
+
+    def runs():
+        return [line.split() for line in journal.read_text().splitlines()]
+
+    with processes(tmp_path) as nodes:
+        addresses = ",".join(node.address for node in nodes)
+        contenders = []
+
+        def has_new_holder(count):
+            contenders[:] = [each for each in contenders if each.poll() is None]
+            contenders.extend(start(addresses, script, "--ttl", "2") for _ in range(2 - len(contenders)))
+            return len(runs()) > count
+
+        wait_until(lambda: has_new_holder(0), "a command runs")
+        for victims, kills_holder in [(0, True), (1, True), (2, False)]:
+            count, (_, holder, command) = len(runs()), runs()[-1]
+            for node in rng.sample(nodes, victims):
+                node.kill()
+            for each in contenders:
+                if each.pid == int(holder) and kills_holder:
+                    each.kill()
+            if not kills_holder:
+                wait_until_gone([command])
+            start_all(nodes)
+            wait_until(lambda: has_new_holder(count), "the next command runs")  # noqa: B023
+    tokens = [token for token, *_ in runs()]
+    assert "overlap" not in tokens
+    assert len(tokens) >= 4 and list(map(int, tokens)) == sorted(set(map(int, tokens)))
