@@ -59,10 +59,17 @@ def d(tmp_path: Path) -> Iterator[Dict]:
         yield opened
 
 
-@pytest.fixture(params=["own", "attached"])
+@pytest.fixture(params=["own", "attached", "connected"])
 def own_or_attached(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
-    """Like `d`, but the test runs twice: with a dict that runs its node, and with one that is attached to it."""
+    """Like `d`, but the test runs with a dict that runs its node, one that is attached, and one that is connected."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module", params=["own", "connected"])
+def dict_of_module(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Dict]:
+    """A dict that the tests of a module share. They run with one that runs its node, and with a connected one."""
+    with alone(tmp_path_factory.mktemp("alone") / "n", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened
 
 

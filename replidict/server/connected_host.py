@@ -15,6 +15,7 @@ from replidict.client import Client, UnreachableError
 from replidict.errors import ReplidictError, raise_copy, waits_for_itself
 from replidict.fork_hooks import workers_will_be_forked
 from replidict.machine.codec import Codec
+from replidict.node import watchdog
 from replidict.node.attached_copy import AttachedCopy
 from replidict.node.backups import Backup, not_made
 from replidict.node.network_link import RETRY_PAUSE, NetworkLink
@@ -22,6 +23,7 @@ from replidict.options import Options
 from replidict.protocol.peer_messages import Change, RemoveMember
 from replidict.security import Security, is_same
 from replidict.server.copy_host import AttachedAdmin, CopyHost
+from replidict.server.open_node import RegularWork
 from replidict.storage.directory import new_file
 from replidict.storage.snapshot import Snapshot, check
 from replidict.threads import clock, in_node_thread
@@ -123,6 +125,8 @@ class ConnectedHost(CopyHost):
     def _begin(self) -> None:
         super()._begin()
         self.cluster = self.backups = ConnectedAdmin(self.node, self._timeout, self._security)
+        # After a failover, the copy's thread may be busy loading the state just when a lease runs out.
+        self._helpers.append(RegularWork("leases", self.node.leases.end_overdue, watchdog.INTERVAL))
 
     def _await_copy(self) -> None:
         """A large dict may take longer than the timeout, so this keeps waiting while the state is arriving."""

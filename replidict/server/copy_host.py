@@ -31,6 +31,7 @@ from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.server.node_process import PAUSE
 from replidict.server.open_node import (
     REVOKE_TIMEOUT,
+    RegularWork,
     StopCallbacks,
     close_all,
     warn_unclosed,
@@ -147,6 +148,7 @@ class CopyHost:
         self._waker: Waker | None = None
         self._ticker: Ticker | None = None
         self._log_writer = LogWriter()
+        self._helpers: list[RegularWork] = []  # further threads, which run as long as the copy does
         self._to_start = {"thread": True}  # popped once: by `_start` to start the thread, or by `close` to prevent that
         self.futures = Futures(self.node, f"{OWN_THREADS}futures")
 
@@ -181,6 +183,8 @@ class CopyHost:
         try:
             self._log_writer.start()
             self._ticker.start()
+            for helper in self._helpers:
+                helper.start()
         except RuntimeError as error:
             self.close()
             raise ReplidictError(f"{self._name}: no thread can be started: {error}") from error
@@ -188,6 +192,8 @@ class CopyHost:
     def _release_resources(self) -> None:
         """Release what the thread used. Called when the thread exits."""
         self.futures.finish()
+        for helper in self._helpers:
+            helper.stop()
         if self._waker is not None:
             self._waker.close()
         if self.node.failure is not None:
@@ -211,6 +217,8 @@ class CopyHost:
         if can_wait:
             if ticker is not None:
                 ticker.join()
+                for helper in self._helpers:
+                    helper.join()
             self.futures.join()
         self._log_writer.finish()
         self._disconnect(can_wait)

@@ -46,6 +46,11 @@ from tests.support.concurrency import in_child
 from tests.support.state_machine import opened
 
 
+@pytest.fixture
+def d(own_or_attached: Dict) -> Dict:
+    return own_or_attached
+
+
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
     with cluster(tmp_path_factory.mktemp("cluster")) as nodes:

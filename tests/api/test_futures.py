@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
@@ -20,9 +19,8 @@ PATIENCE = 60.0  # seconds
 
 
 @pytest.fixture
-def alone(tmp_path: Path) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path / "alone", timeout=PATIENCE) as opened:
-        yield opened
+def alone(own_or_attached: Dict) -> Dict:
+    return own_or_attached
 
 
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:

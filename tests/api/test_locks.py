@@ -33,7 +33,7 @@ from replidict.api import locks
 from replidict.api.leadership import next_pause
 from replidict.node import waiting
 from replidict.testing import Cluster
-from tests.support.clusters import Dict, cluster, node_of, standing_still, wait_until
+from tests.support.clusters import Dict, cluster, standing_still, wait_until
 from tests.support.line_interrupts import interrupted
 
 
@@ -46,9 +46,8 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Dict]]:
 
 
 @pytest.fixture(scope="module")
-def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("alone") / "n") as opened:
-        yield opened
+def d(dict_of_module: Dict) -> Dict:
+    return dict_of_module
 
 
 def waiters(d: Dict, name: str) -> int:
@@ -86,7 +85,7 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
         lock.acquire()
         held = lock.held
         assert held is not None
-        release = partial(waiting.run, node_of(d), locks.release, held, 10)
+        release = partial(waiting.run, d._host.node, locks.release, held, 10)
         reached = interrupted(point, release, release)
         assert d.locks() == ()
         release()
@@ -525,7 +524,7 @@ def test_tokens_grow_across_restore(tmp_path: Path) -> None:
 def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
     with d.lock("x"):
-        holders = node_of(d).machine.coordination.locks.by_name["x"].holders
+        holders = d._host.node.machine.coordination.locks.by_name["x"].holders
         ((request, ticket),) = holders.items()
         monkeypatch.setattr("replidict.node.locks.pause", lambda: holders.update({request: ticket}))
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):

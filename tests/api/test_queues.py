@@ -6,7 +6,6 @@ import asyncio
 import gc
 import queue
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -38,9 +37,8 @@ from tests.support.clusters import Dict, cluster, wait_until
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("alone") / "n", timeout=60) as opened:
-        yield opened
+def whole(dict_of_module: Dict) -> Dict:
+    return dict_of_module
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +17,8 @@ from tests.support.clusters import Dict
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
-    with ReplicatedDict[Any, Any](tmp_path_factory.mktemp("node") / "n", timeout=60) as opened:
-        yield opened
+def whole(dict_of_module: Dict) -> Dict:
+    return dict_of_module
 
 
 @pytest.fixture

@@ -48,11 +48,16 @@ def credentials() -> dict[str, Any]:
 
 @contextmanager
 def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
-    """Open a single node without a network. If the kind is "attached", yield a second dict that is attached to the
-    node, as one in another process would be."""
+    """Open a single node. If the kind is "attached" or "connected", yield a second dict that uses the node, as one in
+    another process would. Only a node with a connected dict has a network."""
     if sys.platform == "win32" and kind == "attached":
         pytest.skip("processes can't share a dict")
     with ExitStack() as opened:
+        if kind == "connected":
+            [address] = free_addresses(1)
+            opened.enter_context(ReplicatedDict(path, address=address, **arguments, **credentials()))
+            yield opened.enter_context(ReplicatedDict[Any, Any].connect(address, **arguments, **credentials()))
+            return
         d = opened.enter_context(ReplicatedDict[Any, Any](path, **arguments))
         if kind == "attached":
             let_attach(d)
