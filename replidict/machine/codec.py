@@ -94,8 +94,8 @@ space."""
 
 _INSTEAD: Final = (
     "None, bool, int, float, str, bytes, bytearray, tuple, list, dict, set, frozenset, datetime, date, time, "
-    "timedelta, Decimal and UUID; convert it to these, store it through d.sub(prefix, type=...), or pass a codec of "
-    "your own"
+    "timedelta, Decimal and UUID; convert it to these, give type=... to sub(), queue(), stream() or t.sub(), or pass "
+    "a codec of your own"
 )
 _INSTEAD_AS_KEY: Final = (
     "None, bool, int, float, str, bytes, tuple, frozenset, datetime, date, time, timedelta, Decimal and UUID; convert "
@@ -424,7 +424,7 @@ _LEAVES: Final[dict[type, tuple[int, Callable[[Any], bytes]]]] = {
 _TOO_DEEP: Final = f"it is nested more than {MAX_DEPTH} containers deep, or contains itself; store it flatter"
 
 
-_WITH_TYPE: Final = ", or store it through d.sub(prefix, type=...)"
+_WITH_TYPE: Final = ", or give type=... to sub(), queue(), stream() or t.sub()"
 
 
 def _why_not(kind: type) -> str:
