@@ -86,8 +86,8 @@ def connecting(settings: Settings, cluster: Cluster) -> Measured:
             with connected(address_of(cluster.at("follower")), first_key="key-00000000") as client:
                 assert client.greeting.result()["found"]
                 seconds = client.call("status")["opened_in"]
-            case = {"case": f"connect, {keys:,} keys", "at": "follower", "threads": ANY}
-            yield Row(CONNECTED, case, {"connect s": seconds})
+            case = f"connect, {keys:,} keys"
+            yield Row(CONNECTED, {"case": case, "at": "follower", "threads": ANY}, {"connect s": seconds})
 
 
 def measure(settings: Settings) -> Measured:

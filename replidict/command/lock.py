@@ -21,7 +21,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -36,10 +36,10 @@ from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReplidictEr
 from replidict.options import CLOCK_DRIFT
 from replidict.threads import clock
 
-if TYPE_CHECKING and sys.platform != "win32":
-    from replidict.command.process_group import ProcessGroup
-else:
+if sys.platform == "win32":
     ProcessGroup = Any
+else:
+    from replidict.command.process_group import ProcessGroup
 
 BUSY, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
 """The exit statuses that only this command has. 75 is `EX_TEMPFAIL`, and the last two are those of a shell."""
@@ -93,8 +93,6 @@ def lock(
         raise click.UsageError("give either --no-wait or --wait, not both")
     if sys.platform == "win32":
         raise Failure("lock needs process groups, which Windows lacks: use d.lock() in a Python program instead")
-    from replidict.command.process_group import ProcessGroup
-
     info = os.fsencode(os.path.basename(command[0])).decode(errors="replace")[:100]  # arguments may be secret
     lock_spec(name, ttl, False, info)  # check the arguments before connecting
     with (
@@ -176,7 +174,8 @@ def _fail_unless_free(d: ReplicatedDict[Any, Any], name: str) -> None:
 def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) -> int:
     """Run the command, pass signals on to it, and return its exit status. Raises `Failure` if it can't be started, or
     has to be ended for the sake of the lock."""
-    assert sys.platform != "win32"
+    if sys.platform == "win32":
+        raise NotImplementedError  # `lock` has refused already
     signals = SimpleQueue[int]()
     held.on_lost(partial(signals.put, signal.SIGCHLD))  # only wakes the loop
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the command's status is discarded
