@@ -138,6 +138,19 @@ def test_an_outage(tmp_path, caplog):
             wait_until(lambda: dict(other.items()) == {"key": "during"}, "the key is back")
 
 
+def test_a_connected_process_after_an_outage(tmp_path):
+    """The key of a connected process comes back when its cluster does."""
+    (address,) = free_addresses(1)
+    with ReplicatedDict(tmp_path, address=address) as node, ReplicatedDict.connect(address, timeout=60) as d:
+        registration = d.register("key", "value", ttl=1)
+        node.close()
+        wait_until(lambda: not registration.is_registered, "the lease is lost")
+        with ReplicatedDict(tmp_path, address=address) as node:
+            wait_until(lambda: registration.is_registered and node.get("key") == "value", "the key is back")
+            registration.close()
+            assert node.get("key", linearizable=True) is None
+
+
 def test_closing_the_dict(tmp_path):
     """Closing the dict deletes the key."""
     with ReplicatedDict(tmp_path) as d:
