@@ -5,7 +5,8 @@ This module has no sockets or clock of its own, so that the simulator can run it
 Rules:
 
 1. The process tries the addresses that it was given and those of the members that its last node reported, in turn. If
-   one doesn't answer promptly, the next is tried as well, and the first connection that opens is used.
+   one doesn't answer promptly, the next is tried as well, and the first connection that opens is used. The other
+   attempts continue until that node reports a leader, so that a nearby node without one can't shut out distant ones.
 2. It leaves a node that has been silent, or without a leader, for `FAILOVER_AFTER` seconds. Time in which this process
    was paused doesn't count.
 3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
@@ -266,9 +267,11 @@ class NetworkLink(HostConnection):
         if (connection := self._attempts.pop(address).connection) is not None:
             connection.close()
 
+    def _end_attempts(self) -> None:
+        for address in list(self._attempts):
+            self._end_attempt(address)
+
     def _use(self, address: str, connection: DialedConnection, now: float) -> None:
-        for other in list(self._attempts):
-            self._end_attempt(other)
         self.dialed, self._refusal = address, None
         self._heard_at, self._arrived_at = now, None
         self._ping_at = now + PING_INTERVAL
@@ -299,8 +302,10 @@ class NetworkLink(HostConnection):
         self.addresses = list(dict.fromkeys([*known, *sorted([self.address, *message.status.peers])]))
         if self._arrived_at is None:
             self._arrived_at = self.clock()
-        if self._unverified and message.route is not None:
-            self.ask(self._verify)
+        if message.route is not None:
+            self._end_attempts()
+            if self._unverified:
+                self.ask(self._verify)
 
     def _verify(self, index: int | None) -> None:
         if index is None:
@@ -315,7 +320,6 @@ class NetworkLink(HostConnection):
 
     @override
     def leave(self) -> None:
-        for address in list(self._attempts):
-            self._end_attempt(address)
+        self._end_attempts()
         super().leave()
         self._dialer.tick()

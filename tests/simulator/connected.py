@@ -75,7 +75,8 @@ class SimulatedEnd:
     def post(self, event: Callable[[], None]) -> None:
         """Have the owner of the other end call a function, after everything that was posted before (rule 2)."""
         self._in_flight.append(event)
-        self._world.loop.after(self._rng.uniform(0.0002, 0.01), self._arrive)
+        delay = self._world.network.slow.get((self.name, self.other.name), 0.0)
+        self._world.loop.after(delay + self._rng.uniform(0.0002, 0.01), self._arrive)
 
     def _arrive(self) -> None:
         if self._world.network.blocked[self.name, self.other.name]:

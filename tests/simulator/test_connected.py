@@ -214,6 +214,17 @@ def test_a_node_that_is_behind_does_not_take_the_copy_back():
         until(cluster, lambda: process.copy.machine.find("later") is not None, "it continues")
 
 
+def test_a_distant_majority_beats_a_nearby_node_without_a_leader():
+    """The nearby node answers first every time, but that doesn't keep the process from reaching the others."""
+    with started() as (cluster, listeners):
+        nearby, *distant = cluster.machines.values()
+        process = connected(listeners, nearby.address)
+        cluster.network.slow |= dict.fromkeys(both_ways("client", [each.address for each in distant]), 0.6)
+        inject(cluster, nearby, "cut off from peers", [])
+        link = process.link
+        until(cluster, lambda: link.address != nearby.address and link.route() is not None, "it has a leader again")
+
+
 def test_a_stopped_process_costs_little_and_delays_no_write():
     """The node queues a bounded amount for a process that reads nothing. The process catches up when it resumes."""
     with started(log_retain=5) as (cluster, listeners):
