@@ -63,7 +63,7 @@ class BackupMaker(Protocol):
 
 
 class Host(Protocol):
-    """What runs a dict's copy: an `OpenNode`, a `SharedNode`, or the simulator. Reading an attribute never blocks."""
+    """What runs a dict's copy: an `OpenNode`, a `CopyHost`, or the simulator. Reading an attribute never blocks."""
 
     @property
     def node(self) -> LocalNode:
@@ -130,7 +130,7 @@ class DictCore(Generic[K, V]):
         """Return the core of a newly opened dict. The host is closed when the core is garbage-collected."""
         core = cls(host, codec, options, timeout)
         core.node.timeout = timeout
-        # When the interpreter exits, `open_node` and `shared_node` close all nodes that are still open.
+        # When the interpreter exits, `open_node` and `copy_host` close all nodes that are still open.
         weakref.finalize(core, host.close_unreferenced).atexit = False
         return core
 
