@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from typing_extensions import override
 
@@ -106,3 +106,11 @@ class Taking(Coroutine[Any, Any, Taken]):
 
     async def __aexit__(self, *exception: Any) -> None:
         await self._taken.__aexit__(*exception)
+
+    if not TYPE_CHECKING:  # type checkers must still refuse a plain `with`
+
+        def __enter__(self):
+            raise TypeError("this is the asyncio interface: write `async with` instead of `with`")
+
+        def __exit__(self, *exception):
+            """Python looks this up before it calls `__enter__`."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Generic, Protocol, Self, overload
 
 from replidict.aio.calls import Taking
@@ -14,6 +15,7 @@ from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.machine import commands as cmd
+from replidict.node.waiting import Steps, Waiter
 
 
 class HasDriver(HasCore[V], Protocol[V]):
@@ -94,7 +96,14 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
 
 
 class Job(BaseJob[V]):
-    """A job. Like `replidict.Job`, but `done`, `give_back` and `fail` must be awaited, except for `done(t)`."""
+    """A job. Like `replidict.Job`, but `done`, `give_back` and `fail` must be awaited, except for `done(t)`.
+
+    `lost` is a `threading.Event`, so `lost.wait()` would block the event loop. Use `await job.wait_lost()` instead.
+    """
+
+    _unawaited: Callable[[Waiter], Steps[None]] | None = None
+    """A call of `give_back` or `fail` that has not begun to run. The end of the block then runs it, instead of removing
+    a job that the program wanted to keep."""
 
     def __init__(self, driver: Driver, held: Held) -> None:
         super().__init__(driver.core, held)
@@ -114,13 +123,29 @@ class Job(BaseJob[V]):
     async def _done(self) -> None:
         await self._driver.run(self._finish)
 
-    async def give_back(self, delay: float = 0.0, count: bool = True) -> None:
+    def give_back(self, delay: float = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
-        await self._driver.run(self._give_back, delay, count)
+        self._unawaited = steps = partial(self._give_back, delay=delay, count=count)
+        return self._give_back_or_fail(steps)
 
-    async def fail(self, reason: str | BaseException) -> None:
+    def fail(self, reason: str | BaseException) -> Coroutine[Any, Any, None]:
         """Mark the job as failed, without further attempts. See `replidict.Job.fail`."""
-        await self._driver.run(self._fail, reason)
+        self._unawaited = steps = partial(self._fail, reason=reason)
+        return self._give_back_or_fail(steps)
+
+    async def _give_back_or_fail(self, steps: Callable[[Waiter], Steps[None]]) -> None:
+        self._unawaited = None
+        await self._driver.run(steps)
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Wait until `lost` is set, without blocking the event loop. Returns whether it is set.
+
+        A job that ends normally is never lost, so run this in a task, and cancel the task when the work is done.
+
+        Args:
+            timeout: Seconds to wait, or None for no limit.
+        """
+        return await self._driver.run(self._wait_lost, timeout)
 
     async def __aenter__(self) -> Self:
         return self
@@ -130,7 +155,7 @@ class Job(BaseJob[V]):
             await self._driver.run(self._report, error)
         elif self._leave(None):
             try:
-                await self.done()
+                await (self.done() if self._unawaited is None else self._give_back_or_fail(self._unawaited))
             except BaseException as failure:
                 self._leave(failure)  # otherwise this worker would keep holding the job
                 raise

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from math import inf
 from queue import Empty
 from typing import Any, Generic, NamedTuple, Self, overload
 
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
-from replidict.errors import LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
+from replidict.errors import DecodingError, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
 from replidict.node.arguments import number_of, seconds_of, text_of, ttl_of
@@ -19,7 +20,7 @@ from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
 from replidict.node.locks import JobRequest, JobSpec
 from replidict.node.queues import adopting, change_job, counts_of, destroy, jobs_of
-from replidict.node.waiting import Steps, Waiter
+from replidict.node.waiting import Pending, Steps, Waiter
 
 
 class JobCounts(NamedTuple):
@@ -65,6 +66,7 @@ class JobInfo(NamedTuple, Generic[V]):
 
 FINISHED, GIVEN_BACK, FAILED, LOST = "finished", "given back", "marked as failed", "lost to another worker"
 
+NOTHING_CHANGED = "Nothing was changed"
 NOT_COMMITTED = "the transaction that was to finish the job did not commit"
 
 
@@ -100,10 +102,22 @@ class BaseJob(Unpicklable, Generic[V]):
         self._transaction: TransactionState | None = None
         """The transaction last passed to `done`, which removes the job when it commits."""
         try:
-            self._value: V = core.codec.decode(self._job.key, self._job.item.value)
+            self._value: V = self._decode()
         except BaseException as error:
             self._note_failure(error)
             withdraw(held)
+            raise
+
+    def _decode(self) -> V:
+        try:
+            return self._core.codec.decode(self._job.key, self._job.item.value)  # type: ignore[no-any-return]
+        except DecodingError as error:
+            # The usual advice is for a read, which changes nothing.
+            why = str(error).rpartition(NOTHING_CHANGED)[0] or f"{error}. "
+            error.args = (
+                f"{why}Job {self.number} was given back, and this counts as an attempt. Take it with a worker that can "
+                f"decode it, or remove it with cancel({self.number})",
+            )
             raise
 
     @property
@@ -186,6 +200,15 @@ class BaseJob(Unpicklable, Generic[V]):
             self._core.node.locks.check(self._request)
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
+
+    def _wait_lost(self, waiter: Waiter, timeout: float | None) -> Steps[bool]:
+        seconds, lost = inf if timeout is None else seconds_of(timeout, "timeout"), Pending(waiter)
+        try:
+            self._core.node.locks.call_when_lost(self._request, lost.finish)
+            return self.lost.is_set() or (yield from lost.wait(seconds))
+        finally:
+            with suppress(ValueError):  # it has been called
+                self._request.on_lost.remove(lost.finish)
 
     def _finish(self, waiter: Waiter) -> Steps[None]:
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)

@@ -10,13 +10,15 @@ from replidict.client import Client
 from replidict.command.literals import for_scripts, hint_at_prefix, shown, utf8
 from replidict.command.options import as_json_option, asking
 from replidict.command.output import Failure, print_json, print_result, print_table, shortened
-from replidict.errors import EncodingError
+from replidict.errors import EncodingError, brief
 from replidict.machine.codec import decode
 from replidict.machine.queues import DIGITS, JobState
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
 
 PREFIX_MAX = 1000
+SHOWN = 10
+"""How many queues a hint names."""
 NUMBER = click.IntRange(0, NUMBER_MAX)
 
 
@@ -56,6 +58,7 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
         outcome = "is waiting again" if change == "retry" else "is cancelled"
         print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
     if not done:
+        _hint_at_queues(client, prefix)
         raise Failure(f"the queue {prefix!r} has no {'failed ' * (change == 'retry')}job {number}")
 
 
@@ -66,6 +69,8 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
         for part in parts
         for entry in part.entries
     ]
+    if not found:
+        _hint_at_queues(client, prefix)
     if as_json:
         print_json({"jobs": [_for_scripts(*each) for each in found]})
         return
@@ -74,6 +79,16 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
         for number, value, job in found
     ]
     print_table(["number", "state", "attempts", "priority", "unique", "value", "error"], rows)
+
+
+def _hint_at_queues(client: Client, prefix: str) -> None:
+    """Print a hint on standard error if no queue has this prefix. That is no error, because a queue exists only from
+    its first use."""
+    queues = [decode(key) for part in client.stream(msg.ListQueuesRequest, msg.KeysAnswer) for key in part.keys]
+    if prefix not in queues:
+        more = f" and {len(queues) - SHOWN:,} more" if len(queues) > SHOWN else ""
+        known = f"The queues are {', '.join(map(brief, queues[:SHOWN]))}{more}" if queues else "There are no queues"
+        click.echo(f"Hint: there is no queue {brief(prefix)}. {known}.", err=True)
 
 
 def _for_scripts(number: int, value: bytes, job: msg.JobDetails) -> dict[str, object]:

@@ -52,6 +52,9 @@ from replidict.threads import SetOnce, in_node_thread, start_program_thread
 
 logger = Logger(__name__)
 
+DROPPED = "the worker's Job object was garbage-collected before done() was called"
+"""The error of such a job."""
+
 
 class LockSpec(NamedTuple):
     """What a request for a lock or permit asks for (see `commands.Acquire`). `ttl` is in seconds."""
@@ -377,6 +380,8 @@ class LockRequests:
                     request.what,
                     request.name,
                 )
+                if isinstance(request, JobRequest) and request.seen and self._machine.level >= cmd.EndAttempt.level:
+                    request.failure = DROPPED
                 self.withdraw(request)
 
     def _answered(self, request: LockRequest) -> None:

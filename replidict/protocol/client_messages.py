@@ -256,6 +256,12 @@ class ListJobsRequest(_Request, frozen=True, tag=40):
     state: _JobState | None
 
 
+class ListQueuesRequest(_Request, frozen=True, tag=42):
+    """List the prefixes of all queues in this node's copy, encoded as keys. Answers: `KeysAnswer`, `DoneAnswer`."""
+
+    since = 4
+
+
 class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
     """Retry a failed job, or cancel a job. Answer: `ConditionAnswer`, which says whether there was such a job."""
 
@@ -292,6 +298,7 @@ Request = (
     | GetLimitsRequest
     | CheckEntriesRequest
     | ListJobsRequest
+    | ListQueuesRequest
     | ChangeJobRequest
 )
 

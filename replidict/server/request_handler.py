@@ -157,7 +157,7 @@ _REQUESTS = {
     "looks": (
         msg.GetRequest, msg.GetMembersRequest, msg.SupersedeRequest, msg.GetLocksRequest, msg.GetLimitsRequest,
     ),
-    "lists": (msg.ListKeysRequest,),
+    "lists": (msg.ListKeysRequest, msg.ListQueuesRequest),
     "copies": (msg.BackupRequest, msg.ExportRequest, msg.ListJobsRequest),
     "watches": (msg.WatchRequest,),
 }  # fmt: skip
@@ -294,6 +294,10 @@ class RequestHandler:
                     yield msg.KeysAnswer(request.id, keys)
             case msg.ExportRequest():
                 yield from self._export(request, left)
+            case msg.ListQueuesRequest():
+                prefixes = sorted(self._node.machine.coordination.queues.indexes.copy())
+                for keys in in_parts(map(encode_key, prefixes), len, KEYS_BYTES):
+                    yield msg.KeysAnswer(request.id, keys)
             case msg.ListJobsRequest():
                 yield from self._jobs(request, left)
             case msg.BackupRequest():

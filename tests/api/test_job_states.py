@@ -160,10 +160,10 @@ def test_an_injected_failure_hits_the_transaction_that_creates_a_queue(d):
 def test_a_job_that_no_worker_can_decode_fails(d):
     """Its error says why."""
     d.queue("q/").put("text")
-    with pytest.raises(DecodingError):
+    with pytest.raises(DecodingError, match=r"counts as an attempt.*cancel\(1\)$") as caught:
         d.queue("q/", type=int, max_attempts=1).get()
     wait_until(lambda: d.queue("q/").counts().failed, "it has failed")
-    assert d.queue("q/").scan()[0].error.startswith("DecodingError: ")
+    assert d.queue("q/").scan()[0].error == f"DecodingError: {caught.value}" and "Nothing" not in str(caught.value)
 
 
 def test_forgetting_the_transaction_is_warned_of(d):
@@ -252,3 +252,35 @@ async def test_coroutines_have_the_same(d):
     assert jobs.counts().failed == 1 and await jobs.cancel(1)
     await jobs.destroy(), await audit.destroy()
     assert not d and not d.aio.queues()
+
+
+def test_a_dropped_job_says_so(d):
+    """Its worker did not give it back on purpose."""
+    jobs = d.queue("q/", max_attempts=1)
+    jobs.put("x")
+    jobs.get()
+    wait_until(lambda: jobs.counts().failed, "it has failed")
+    assert "garbage-collected" in jobs.scan()[0].error
+
+
+@in_a_loop
+async def test_a_forgotten_await_removes_no_job(d):
+    """The end of the block does what the call would have done. A forgotten `async` is named."""
+    jobs = d.aio.queue("q/")
+    for call in (lambda job: job.fail("no"), lambda job: job.give_back(delay=3600)):
+        await jobs.put("x")
+        async with jobs.get() as job:
+            call(job).close()  # closing only keeps Python from warning
+    assert [job.state for job in jobs.scan()] == ["failed", "delayed"]
+    with pytest.raises(TypeError, match="write `async with`"), jobs.get():
+        pass
+
+
+@in_a_loop
+async def test_a_coroutine_can_wait_until_its_job_is_lost(d):
+    """The event loop keeps running meanwhile."""
+    jobs = d.aio.queue("q/")
+    await jobs.put("x")
+    job = await jobs.get()
+    assert not await job.wait_lost(0.01)
+    assert await asyncio.gather(job.wait_lost(60), jobs.cancel(1)) == [True, True] and await job.wait_lost(0)

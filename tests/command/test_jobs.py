@@ -35,6 +35,8 @@ def test_jobs_are_listed_retried_and_cancelled(node):
         refused = run(node, "jobs", "q/", option, number)
         assert refused.exit_code == 1 and f"job {number}" in refused.stderr
     assert run(node, "jobs", "q/", "--retry", "1", "--cancel", "2").exit_code == 2
+    assert run(node, "jobs", "q").stderr == "Hint: there is no queue 'q'. The queues are 'q/'.\n"
+    assert run(node, "jobs", "q/", "--state", "running").stderr == ""
     node.stream("s/").append(1)
     assert "are a stream, not a queue" in run(node, "jobs", "s/").stderr
 
