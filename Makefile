@@ -24,10 +24,10 @@ test: $(READY) lint
 	$(MAKE) --jobs=2 --output-sync=target test-real test-simulated
 
 test-real: $(READY)
-	$(BIN)/python -m pytest --numprocesses=2 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
+	$(BIN)/python -m pytest --numprocesses=3 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
 test-slow: $(READY)
-	$(BIN)/python -m pytest --numprocesses=2 --dist=loadfile -m slow
+	$(BIN)/python -m pytest --numprocesses=4 --dist=loadfile -m slow
 
 test-simulated: $(READY)
 	nice -n 19 $(BIN)/python -m pytest -m simulated
