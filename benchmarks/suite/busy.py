@@ -22,6 +22,10 @@ from benchmarks.suite.benchmark import Benchmark
 WARM_UP = 0.5
 """How long threads compute before calls are timed, in seconds."""
 
+SERVER_TIME = 0.0001
+"""How long the echo server takes to answer, in seconds. If it answered at once on the client's own core, the client
+would often not block at all."""
+
 
 @contextmanager
 def echo_server() -> Iterator[int]:
@@ -35,6 +39,7 @@ def echo_server() -> Iterator[int]:
                 return
             with connection:
                 while data := connection.recv(100):
+                    time.sleep(SERVER_TIME)
                     connection.sendall(data)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -60,7 +65,7 @@ def computing(client: Child, threads: int) -> Iterator[None]:
 
 def own_calls(settings: Settings, port: int, share: bool) -> Measured:
     """The busy program's own calls. Priorities keep the leader in place, or it would hand over."""
-    seconds = settings.pick(4.0, 0.2)
+    seconds = settings.pick(3.0, 0.2)
     with settings.cluster(share=share, pinned=True) as cluster:
         for place, threads in product(settings.pick(("leader", "follower"), ("leader",)), settings.pick((1, 4), (1,))):
             client = cluster.at(place)

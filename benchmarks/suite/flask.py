@@ -40,6 +40,8 @@ def variants(settings: Settings) -> Iterator[tuple[str, str, dict[str, Any]]]:
         yield system, system, {}
     if not settings.quick:
         yield "replidict, share=True", "replidict", {"share": True}
+        yield "replidict, switch_interval=0.001", "replidict", {"options": {"switch_interval": 0.001}}
+        yield "replidict, switch_interval=None", "replidict", {"options": {"switch_interval": None}}
 
 
 def measure(settings: Settings) -> Measured:
@@ -50,10 +52,12 @@ def measure(settings: Settings) -> Measured:
         with settings.cluster(system, **config) as cluster:
             application = cluster.at("leader")
             port = application.call("serve_flask")
+            warm_up = settings.pick(5.0, 0.1)  # at first, long enough for a busy leader to hand over
             for clients in settings.pick((2, 8), (2,)):
-                load(port, clients, settings.pick(5.0, 0.1))  # long enough for a busy leader to hand over
+                load(port, clients, warm_up)
+                warm_up = settings.pick(1.0, 0.1)
                 application.call("flask_writes")
-                found = load(port, clients, settings.pick(8.0, 0.3))
+                found = load(port, clients, settings.pick(6.0, 0.3))
                 writes = application.call("flask_writes")
                 figures = {
                     f"request {figure}": value for figure, value in latency(found).items() if "max" not in figure

@@ -133,10 +133,10 @@ def test_it_does_what_the_methods_for_threads_do(tmp_path: Path) -> None:
 
 def test_no_method_is_missing() -> None:
     """`AsyncDict` has the methods of `ReplicatedDict`, with the same parameters. Those that may wait are coroutines."""
-    without = {"aio", "attach", "copy", "restore", "submit"}
+    without = {"aio", "attach", "connect", "copy", "restore", "submit"}
     plain = {
-        "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "revision", "run_as_leader", "scan",
-        "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
+        "items", "keys", "leader", "lease", "lock", "locks", "on_stop", "queue", "queues", "register", "revision",
+        "run_as_leader", "scan", "semaphore", "status", "stream", "sub", "transaction", "ttl", "values", "watch",
     }  # fmt: skip
     names = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - without
     assert {name for name in dir(AsyncDict) if not name.startswith("_")} == names
@@ -148,6 +148,7 @@ def test_no_method_is_missing() -> None:
         ], name
     assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
+    assert inspect.signature(aio.connect).parameters == inspect.signature(ReplicatedDict.connect).parameters
 
 
 def test_reads_of_memory_need_no_await(d: Dict) -> None:
