@@ -63,7 +63,19 @@ def plain(result: Result) -> str:
     return "\n".join(lines)
 
 
-INSIDE = ("floor", "anatomy", "catchup", "join", "durability", "modes", "busy", "flask", "prefixes", "shrink")
+INSIDE = (
+    "floor",
+    "anatomy",
+    "catchup",
+    "join",
+    "durability",
+    "modes",
+    "busy",
+    "flask",
+    "connect",
+    "prefixes",
+    "shrink",
+)
 """Benchmarks that are shown in a terminal, but not on the page of Markdown. Other pages of docs/ cite some of them."""
 
 UNTOLD = ("p99", "max", "CPU", "lag", "payload", "mean")

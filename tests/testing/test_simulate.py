@@ -169,15 +169,15 @@ def test_without_faults_nothing_goes_wrong() -> None:
 def test_what_would_wait_in_real_time_is_refused() -> None:
     """`d.sync` refuses every method that waits, before it does anything, because only simulated time could end the
     wait. These are all methods of `ReplicatedDict` that are not listed here."""
-    reads = "aio attach copy get items keys leader locks on_stop restore revision scan snapshot status"
-    reads += " stream sub ttl values"
+    reads = "aio attach connect copy get items keys leader locks on_stop queues restore revision scan snapshot status"
+    reads += " queue stream sub ttl values"
     writes = {name for name in dir(ReplicatedDict) if not name.startswith("_")} - {"versioned", *reads.split()}
     arguments: dict[str, tuple[Any, ...]] = {
         "barrier": (), "clear": (), "close": (), "lease": (), "members": (), "popitem": (), "transaction": (),
         "transfer_leadership": (), "wait_ready": (), "watch": (), "increment": ("n",), "delete": ("k",), "pop": ("k",),
         "lock": ("name",), "transact": (len,), "update": ({"k": 1},), "add_peer": ("n9:1",),
         "backup": ("file",), "break_lock": ("name",), "compare_and_set": ("k", 1, 2), "semaphore": ("name", 1),
-        "run_as_leader": ("name", print), "remove_peer": ("n0:7000",), "queue": ("q/",),
+        "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],),
     }  # fmt: skip
     named = {"break_lock": {"token": 1}, "replace": {"revision": 1}}
@@ -192,6 +192,9 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
             refused.append(name)
         with pytest.raises(RuntimeError, match="coroutines"):
             d.sync["k"] = 2
+        for wait in (lambda jobs: jobs.put(1), lambda jobs: jobs.get()):
+            with pytest.raises(RuntimeError, match="coroutines"):
+                wait(d.sync.queue("q/"))
         await d.barrier()
         assert d.revision == before
 
