@@ -32,7 +32,7 @@ from replidict.client import UnreachableError
 from replidict.command.literals import shown, utf8
 from replidict.command.options import Protection, Seconds, node_options, nodes_of
 from replidict.command.output import NO_ANSWER, Failure
-from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReplidictError
+from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError
 from replidict.options import CLOCK_DRIFT
 from replidict.threads import clock
 
@@ -100,7 +100,10 @@ def lock(
         closing(ProcessGroup()) as group,
         _connect(nodes_of(node), timeout, protection) as d,
     ):
-        d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
+        try:
+            d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
+        except ReadTimeout as error:
+            raise _no_majority(name) from error
         wanted = d.lock(name, ttl=ttl, info=info)
         held = _acquire(d, wanted, ttl, 0.0 if no_wait else inf if wait is None else wait)
         with closing(group):  # before the dict is closed, which frees the lock
@@ -164,11 +167,15 @@ def _fail_unless_free(d: ReplicatedDict[Any, Any], name: str) -> None:
     try:
         holders = core.run(current_holders, name, min(core.timeout, CONFIRM_SECONDS))
     except (NotCommitted, OutcomeUnknown) as error:
-        why = f"the lock {name!r} was not acquired, because no majority of the cluster could be reached"
-        raise Failure(why, NO_ANSWER) from error
+        raise _no_majority(name) from error
     if holders:
-        holder = shown(f"{holders[0].holder} {holders[0].info}".strip())
-        raise Failure(f"the lock {name!r} is held by {holder}", BUSY)
+        info = f" ({holders[0].info})" if holders[0].info else ""
+        raise Failure(f"the lock {name!r} is held by {shown(holders[0].holder + info)}", BUSY)
+
+
+def _no_majority(name: str) -> Failure:
+    why = f"the lock {name!r} was not acquired, because no majority of the cluster could be reached"
+    return Failure(f"{why}. The command was not run", NO_ANSWER)
 
 
 def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) -> int:

@@ -354,7 +354,7 @@ class WireSession:
             if mine:
                 self.tls = None  # send the reason unencrypted, so that the peer can read it
             self._refuse("mode", f"one side speaks TLS, and {self._me.address} is in mode {self._security.mode!r}: "
-                         "give every node the same tls= or secret=")  # fmt: skip
+                         "give nodes and clients the same tls= or secret=")  # fmt: skip
         raise WireError("protocol", "the peer is not a replidict node: it speaks another protocol")
 
     def _advance(self, body: bytearray) -> bool:
@@ -442,7 +442,7 @@ class WireSession:
                          f"{THIS.version}, which talks to {OLDEST.version} and later: upgrade it")  # fmt: skip
         if hello.mode != self._security.mode:
             self._refuse("mode", f"{me.address or 'this client'} is in mode {self._security.mode!r} and {it} in mode "
-                         f"{hello.mode!r}: give every node the same tls= or secret=")  # fmt: skip
+                         f"{hello.mode!r}: give nodes and clients the same tls= or secret=")  # fmt: skip
         caller, cluster_id = (me, hello.cluster_id) if calling else (hello, me.cluster_id)
         self.is_client = not caller.address
         if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
@@ -482,7 +482,7 @@ class WireSession:
             raise WireError("protocol", "the peer sent something other than its proof")
         if not hmac.compare_digest(proof.mac, self._proofs[1]):
             one, other = (printable(address) or "a client" for address in (self._me.address, self.peer.address))
-            self._refuse("secret", f"{one} and {other} were given different secrets: give every node the same secret=")
+            self._refuse("secret", f"{one} and {other} were given different secrets: give both the same secret=")
         if self.is_client:
             return
         self.proven = True

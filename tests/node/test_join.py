@@ -368,7 +368,7 @@ def test_other_credentials(tmp_path: Path) -> None:
     """A node with another secret, or without one, can't join, and the error says what must be the same."""
     (address,) = free_addresses(1)
     with cluster(tmp_path, 1, secret=SECRET) as nodes:
-        with pytest.raises(SecurityError, match="give every node the same tls= or secret="):
+        with pytest.raises(SecurityError, match="give nodes and clients the same tls= or secret="):
             joining(tmp_path, address, nodes[0])
         with pytest.raises(SecurityError, match="different secrets"):
             joining(tmp_path, address, nodes[0], secret=SECRET + "!")
