@@ -84,8 +84,15 @@ def a_clone_was_let_in_during_a_partition(cluster: Cluster) -> None:
     clone.start()
     until(cluster, lambda: bool(_connected(clone)), "the clone is let in")
     cluster.network.unblock(_both_ways(cut_off, first, original))
+    until(cluster, lambda: first.address in _connected(cut_off), "the partition has ended")
+    original.pause()  # so that the clone is the first to prove that it is alive
+    _wait(cluster, 0.3)
+    original.resume()
     until(cluster, lambda: clone.stopped_for_good, "the clone stops")
     until(cluster, lambda: original.address in _connected(cut_off), "the original is let in")
+    _wait(cluster, 2.0)
+    if original.node is None or len(_connected(original)) != 2:
+        raise Violation("duplicates", f"{original.address} was turned out, although its clone has lost")
 
 
 def a_restart_after_a_power_cut_is_no_clone(cluster: Cluster) -> None:
