@@ -125,7 +125,7 @@ def test_a_wrong_command_line(line: str, why: str) -> None:
             "TLS(cert='c'): it names neither h nor one of names=()",
             "--cert 'c': it names neither h nor one of --cert-name ()",
         ),
-        ("give nodes and clients the same tls= or secret=", "give every node the same --cert or --secret-file"),
+        ("give nodes and clients the same tls= or secret=", "give nodes and clients the same --cert or --secret-file"),
         ("leave out peers= here, and give join=a:1", "leave out --peer here, and give --join a:1"),
         ("let it join with voter=False", "let it join with --no-vote"),
         ("the key 'a key=1' in /data/ca=2 can't have 'join='", None),
