@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -50,9 +51,14 @@ def test_coroutines(d):
             await registration.update(2)
             assert d["a"] == 2
         await (await d.aio.register("b", 1)).close()
+        # Hold the node's thread, or it may answer before the task has had to wait.
+        held, cancelled = threading.Event(), threading.Event()
+        core_of(d).node.call(lambda: (held.set(), cancelled.wait(60)))
+        assert held.wait(60)
         task = asyncio.ensure_future(d.aio.register("c", 1))
         await asyncio.sleep(0)
         task.cancel()
+        cancelled.set()
         await asyncio.wait([task])
         assert task.cancelled()
 
