@@ -99,6 +99,14 @@ class Options:
     second after the last such call. An interval that the program has set itself is never changed. None turns this
     off."""
 
+    replace_after: float = 60.0
+    """How long a voter may be silent before the leader gives its vote to a standby, in seconds. It applies only to
+    clusters that use `discover`."""
+
+    forget_after: float = 3600.0
+    """How long a member without a vote may be silent before the leader removes it, in seconds. It applies only to
+    members that were started with `discover`. A member that comes back later is added again."""
+
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)

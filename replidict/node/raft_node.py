@@ -47,6 +47,7 @@ class EngineArguments(TypedDict):
     background: Background
     snapshot_directory: Path
     leader_priority: NotRequired[int]
+    voter_count: NotRequired[int | None]
 
 
 class RaftNode(LocalNode, EngineListener):

@@ -76,8 +76,11 @@ class Engine(SyncObj):
         background: Background,
         snapshot_directory: Path,
         leader_priority: int = 1,
+        voter_count: int | None = None,
     ) -> None:
-        """`machine` must already contain the state from `store`."""
+        """`machine` must already contain the state from `store`. `voter_count` is None unless the node was started with
+        `discover`."""
+        self.voter_count = voter_count
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
         self.machine, self.listener = machine, listener
         self.store, self.log, self.peers = state.store, state.log, state.peers
