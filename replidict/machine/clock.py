@@ -15,6 +15,9 @@ from collections.abc import Iterable, Iterator
 LATEST = 2**62
 """The clock's maximum value, in milliseconds. Deadlines are capped at this value."""
 
+NEVER = 2**64
+"""Later than any time that a command can contain."""
+
 
 class Deadlines:
     """The deadlines of one kind of object. Each object is identified by a number."""
@@ -25,6 +28,8 @@ class Deadlines:
         self.entries: dict[int, tuple[int, int]] = {}
         """Maps the number of each object to its deadline and its number."""
         self._heap: list[tuple[int, int]] = []  # also contains stale tuples, which are no longer in `entries`
+        self.earliest = NEVER
+        """The earliest deadline, or `NEVER`. Any thread may read this."""
 
     def get(self, number: int) -> int | None:
         """Return an object's deadline, or None if it has none. Thread-safe."""
@@ -56,13 +61,10 @@ class Deadlines:
             heap = list(self.entries.values())
             heapq.heapify(heap)
             self._heap = heap
-
-    def earliest(self) -> int | None:
-        """Return the earliest deadline, or None."""
         heap = self._heap
         while heap and self.entries.get(heap[0][1]) is not heap[0]:
             heapq.heappop(heap)
-        return heap[0][0] if heap else None
+        self.earliest = heap[0][0] if heap else NEVER
 
     def due(self, milliseconds: int) -> Iterator[tuple[int, int]]:
         """Yield the deadlines up to this time in order, each with its object's number. Nothing may change meanwhile."""
@@ -88,24 +90,11 @@ class ClusterClock:
     @property
     def next_deadline(self) -> int | None:
         """The earliest deadline, or None."""
-        earliest = None
-        for kind in (self.keys, self.leases, self.jobs):
-            deadline = kind.earliest() if kind._heap else None  # every step of a node asks, and most heaps are empty
-            if deadline is not None and (earliest is None or deadline < earliest):
-                earliest = deadline
-        return earliest
-
-    @property
-    def none_before(self) -> int:
-        """A lower bound for the earliest deadline. Thread-safe."""
-        # Every linearizable read calls this. Slicing is atomic, unlike checking a heap's length and then indexing it.
-        firsts = self.keys._heap[:1] + self.leases._heap[:1] + self.jobs._heap[:1]
-        return min(firsts)[0] if firsts else LATEST
+        return min(self.keys.earliest, self.leases.earliest, self.jobs.earliest) if self.deadlines else None
 
     def is_due(self, milliseconds: int) -> bool:
-        """Whether there is a deadline at or before this time."""
-        deadline = self.next_deadline
-        return deadline is not None and deadline <= milliseconds
+        """Whether there is a deadline at or before this time. Thread-safe."""
+        return min(self.keys.earliest, self.leases.earliest, self.jobs.earliest) <= milliseconds
 
     def is_open(self, lease: int) -> bool:
         """Whether this lease exists, and the clock has not reached its deadline. Thread-safe."""

@@ -44,7 +44,7 @@ def is_current(node: LocalNode) -> bool:
     if node.proposals.doubt is not node.proposals.settled:
         return False
     replicated = node.machine.coordination.clock
-    if replicated.deadlines and replicated.none_before <= node.cluster_clock.now():
+    if replicated.deadlines and replicated.is_due(node.cluster_clock.now()):
         return False
     engine = node.engine
     commit_index = engine.state.commit_index
@@ -98,8 +98,7 @@ def submit_read(node: LocalNode, done: Callable[[], object], seconds: float, app
 
     def answered() -> None:
         if isinstance(nothing.error, NotCommitted):
-            read.error = nothing.error
-            done()
+            read.answer(nothing.error)
         else:
             proposals.settled = doubt
             node.reads.submit(read)

@@ -105,6 +105,8 @@ class ClockKeeper:
 
     def expire_due(self) -> int:
         """Leader: append a `Tick` if a key has expired. Returns the index of the last `Tick` that removes a key."""
+        if not self._machine.coordination.clock.deadlines:
+            return 0
         self.step()
         return self._expiring
 

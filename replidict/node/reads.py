@@ -36,14 +36,19 @@ class Read:
     """A waiting read. The node's thread calls `done` once, when the read may continue or has failed. If it has failed,
     `error` is set. If `applied` is True, the read also waits for a pending `Tick` to be applied (rule 5)."""
 
-    __slots__ = ("abandoned", "applied", "cluster_ms", "done", "error")
+    __slots__ = ("abandoned", "answered", "applied", "cluster_ms", "done", "error")
 
     def __init__(self, done: Callable[[], object], applied: bool = False) -> None:
         self.done, self.applied = done, applied
         self.error: ReplidictError | None = None
-        self.abandoned = False
+        self.abandoned = self.answered = False
         self.cluster_ms = 0
         """The time up to which expiry must take effect before this read continues, or 0 if that is not known yet."""
+
+    def answer(self, error: ReplidictError | None = None) -> None:
+        """Let the read continue, or make it fail with `error`."""
+        self.error, self.answered = error, True
+        self.done()
 
 
 def confirm(reads: Reads, doubtful: Callable[[], bool], report: Callable[[], object]) -> None:
@@ -110,8 +115,7 @@ class Reads:
             while self.confirmed:
                 self.new.extend(heapq.heappop(self.confirmed)[2])
         if self.new and (self._engine.clock() >= self._retry_at or self._engine.state.is_leader):
-            reads = [self.new.popleft() for _ in range(len(self.new))]
-            reads = [read for read in reads if not read.abandoned]
+            reads = [read for _ in range(len(self.new)) if not (read := self.new.popleft()).abandoned]
             if reads:
                 number = next(self._order)
                 self._asked[number] = reads
@@ -144,7 +148,7 @@ class Reads:
                 if later:
                     early.append((self._engine.state.last_applied + 1, number, later))
             for read in reads:
-                read.done()
+                read.answer()
         for each in early:
             heapq.heappush(self.confirmed, each)
 
@@ -164,7 +168,6 @@ class Reads:
         new = [self.new.popleft() for _ in range(len(self.new))]
         for reads in (new, *self._asked.values(), *(waiting[2] for waiting in self.confirmed)):
             for read in reads:
-                read.error = failure
-                read.done()
+                read.answer(failure)
         self._asked.clear()
         self.confirmed.clear()

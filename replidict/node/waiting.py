@@ -83,10 +83,12 @@ class Waiter(ABC):
         if not is_current(node):
             if in_node_thread():
                 raise waits_for_itself(ReplidictError, "this read can't be confirmed to be up to date")
-            answer = Pending(self)
-            read = submit_read(node, answer.finish, seconds, applied)
+            read = submit_read(node, self.wake, seconds, applied)
             try:
-                if not (yield from answer.wait(seconds)):
+                woken = yield seconds
+                while woken and not read.answered:
+                    woken = yield max(deadline - node.clock(), 0.0)
+                if not read.answered:
                     if read.cluster_ms:
                         raise still_expiring(seconds)
                     raise not_current(node, seconds) if node.is_readable or not seconds else node.copy_timeout(seconds)

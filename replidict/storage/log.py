@@ -100,6 +100,8 @@ class CachedLog:
         first = self._memory[0].index if self._memory else last + 1
         if index < first:
             return self._read(index, min(first, index + ROWS_AT_ONCE) - 1, max_bytes)
+        if index == last:
+            return self._memory[-1:]
         return _fitting(map(self._memory.__getitem__, range(index - first, len(self._memory))), max_bytes)
 
     def append(self, entries: Sequence[Entry]) -> None:

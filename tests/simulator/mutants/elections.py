@@ -181,7 +181,7 @@ def wait_for_the_read_index() -> Replacements:
     def release(self: reads.Reads) -> None:
         while self.confirmed:
             for read in self.confirmed.pop(0)[2]:
-                read.done()
+                read.answer()
 
     yield reads.Reads, "release", release
 
