@@ -18,7 +18,7 @@ from collections.abc import (
 )
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, overload
 
 from typing_extensions import override
 
@@ -115,11 +115,47 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """Return a view of the values. Each iteration uses a consistent snapshot."""
         return self.sync.values()
 
+    @overload
     def scan(
-        self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
-    ) -> list[tuple[str, V]]:
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: Literal[False] = ...,
+    ) -> list[tuple[str, V]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: Literal[True],
+    ) -> list[tuple[str, Versioned[V]]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: bool,
+    ) -> list[tuple[str, V]] | list[tuple[str, Versioned[V]]]: ...
+    def scan(
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        versioned: bool = False,
+    ) -> list[tuple[str, Any]]:
         """Return the pairs whose keys are str and start with `prefix`, sorted by key. See `ReplicatedDict.scan`."""
-        return self.sync.scan(prefix, after=after, limit=limit, reverse=reverse)
+        return self.sync.scan(prefix, after=after, limit=limit, reverse=reverse, versioned=versioned)
 
     def ttl(self, key: object) -> float | None:
         """Return the seconds until a key expires, or None if it is permanent. See `ReplicatedDict.ttl`."""
@@ -289,6 +325,27 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
         )
 
+    async def set_if(
+        self,
+        key: K,
+        value: V,
+        *,
+        revision: int | None,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Store a value only if the key is at `revision` or, if that is None, only if it is absent. Returns the new
+        revision, or None if nothing was stored.
+
+        Cancelling the call does not cancel the write.
+        """
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return await self._driver.run(
+            self._core.operations.set_if, key, value, revision, modifiers, self._core.seconds(timeout)
+        )
+
     async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
         """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
 
@@ -313,9 +370,13 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             self._core.operations.increment, key, by, default, self._core.seconds(timeout), ttl
         )
 
-    async def delete(self, key: K, *, timeout: float | None = None) -> bool:
-        """Remove a key. Returns whether it was present. Cancelling the call does not cancel the write."""
-        return await self._driver.run(self._core.operations.delete, key, self._core.seconds(timeout))
+    async def delete(self, key: K, *, revision: int | None = None, timeout: float | None = None) -> bool:
+        """Remove a key. With `revision`, it is removed only if its value was written at that revision. Returns whether
+        it was removed.
+
+        Cancelling the call does not cancel the write.
+        """
+        return await self._driver.run(self._core.operations.delete, key, revision, self._core.seconds(timeout))
 
     @overload
     async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...

@@ -20,6 +20,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
+    Literal,
     NoReturn,
     Self,
     TypeVar,
@@ -43,7 +44,7 @@ from replidict.api.registrations import Registration
 from replidict.api.streams import Stream
 from replidict.api.transact import Attempts, Body
 from replidict.api.transaction import Transaction, check_page, conflict
-from replidict.api.views import Items, Keys, Values, Versioned, contents
+from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.errors import (
@@ -74,7 +75,7 @@ from replidict.node.arguments import (
     warn_of_options,
 )
 from replidict.node.backups import Backup
-from replidict.node.key_ranges import with_deadline
+from replidict.node.key_ranges import with_deadline, with_deadlines
 from replidict.node.keyspace import warn_of_pattern
 from replidict.node.operations import PLAIN
 from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
@@ -477,13 +478,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ('alice', 2, True)
         """
         self._catch_up(linearizable, None, timeout)
-        item, ttl = self._with_ttl(key)
-        if item is None:
-            return None
-        found = Versioned(self._decode(key, item.value), item.revision)
-        if ttl is not None:
-            found.ttl = ttl
-        return found
+        item, deadline = self._with_deadline(key)
+        return None if item is None else versioned_of(self._decode(key, item.value), item, deadline, self._core.node)
 
     def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
@@ -507,9 +503,45 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return {key: self._decode(key, item.value) for key, item in self._machine.copy().items()}  # type: ignore[misc]
 
+    @overload
     def scan(
-        self, prefix: str = "", *, after: str | None = None, limit: int | None = None, reverse: bool = False
-    ) -> list[tuple[str, V]]:
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: Literal[False] = ...,
+    ) -> list[tuple[str, V]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: Literal[True],
+    ) -> list[tuple[str, Versioned[V]]]: ...
+    @overload
+    def scan(
+        self,
+        prefix: str = ...,
+        *,
+        after: str | None = ...,
+        limit: int | None = ...,
+        reverse: bool = ...,
+        versioned: bool,
+    ) -> list[tuple[str, V]] | list[tuple[str, Versioned[V]]]: ...
+    def scan(
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        versioned: bool = False,
+    ) -> list[tuple[str, Any]]:
         """Return the pairs whose keys are str and start with `prefix`, sorted by key, from a consistent snapshot.
 
         Reads this node's copy. The first call sorts all keys, and later calls reuse the sorted keys.
@@ -520,6 +552,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
                 of the previous page.
             limit: The maximum number of pairs, or None for no limit.
             reverse: Whether to sort in descending order. `after` then selects only smaller keys.
+            versioned: Whether to return each value as a `Versioned`, with its revision and ttl.
 
         Returns:
             A list of keys and values.
@@ -538,12 +571,20 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             [('user/3', 'carol')]
             >>> d.scan("user/", limit=1, reverse=True)
             [('user/3', 'carol')]
+            >>> d.scan("user/", limit=1, versioned=True)
+            [('user/1', Versioned(value='alice', revision=1))]
         """
         check_page(prefix, after, limit)
         self._core.await_loaded()
         keyspace, decode = self._core.keyspace, self._decode
         warn_of_pattern(keyspace, ..., prefix)
-        return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
+        if not versioned:
+            return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
+        node = self._core.node
+        page = with_deadlines(
+            node.machine, self._machine.find, lambda: keyspace.pairs(prefix, after, limit, reverse)[1]
+        )
+        return [(key, versioned_of(decode(key, item.value), item, deadline, node)) for key, item, deadline in page]
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -762,6 +803,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     ) -> bool:
         """Store a value only if the current value was written at `revision`.
 
+        If you need the revision of the new value, use `set_if`.
+
         Args:
             key: The key, as for `set`.
             value: The value, as for `set`.
@@ -789,6 +832,50 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
         return self._core.run(
             self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
+        )
+
+    def set_if(
+        self,
+        key: K,
+        value: V,
+        *,
+        revision: int | None,
+        ttl: float | None = None,
+        lease: BaseLease | None = None,
+        fence: Held | None = None,
+        timeout: float | None = None,
+    ) -> int | None:
+        """Store a value only if the key is still at `revision`, and return the new revision.
+
+        This is `replace` and `add` in one method. Because it returns the revision, you can make the next conditional
+        write without a read in between, which might already see somebody else's value.
+
+        Args:
+            key: The key, as for `set`.
+            value: The value, as for `set`.
+            revision: The revision that the current value must have, or None if the key must be absent.
+            ttl: Seconds until the key expires, or None for no expiry.
+            lease: The lease to attach the key to, or None.
+            fence: A lock that must still be held when the command is applied, or None.
+            timeout: Seconds to wait for a majority, or None for the dict's timeout.
+
+        Returns:
+            The revision of this write, which is never 0. None if the condition was not met, and nothing was stored.
+
+        Raises:
+            ValueError, EncodingError, LockLost, LeaseLost, NotCommitted, OutcomeUnknown, ClosedError, StorageError: As
+                for `set`.
+
+        Example:
+            >>> first = d.set_if("owner", "node 1", revision=None)
+            >>> d.set_if("owner", "node 1", revision=first, ttl=30)
+            2
+            >>> print(d.set_if("owner", "node 2", revision=first))  # it has been written since
+            None
+        """
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        return self._core.run(
+            self._core.operations.set_if, key, value, revision, modifiers, self._core.seconds(timeout)
         )
 
     def increment(
@@ -835,25 +922,31 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     # -- the methods of `dict` -------------------------------------------------------------------------------------
 
-    def delete(self, key: K, *, timeout: float | None = None) -> bool:
+    def delete(self, key: K, *, revision: int | None = None, timeout: float | None = None) -> bool:
         """Remove a key without reading its value.
 
         Args:
             key: The key.
+            revision: Remove the key only if its value was written at this revision. With None, the key is removed
+                whatever its revision is.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
         Returns:
-            Whether the key was present.
+            Whether the key was removed. False if it was absent, or at another revision.
 
         Raises:
+            ValueError: `revision` or `timeout` is invalid.
             EncodingError: `key` is not hashable, or is too long.
             NotCommitted, OutcomeUnknown, ClosedError, StorageError: As for `set`.
 
         Example:
             >>> d.delete("missing")
             False
+            >>> revision = d.set("owner", "node 1")
+            >>> d.delete("owner", revision=revision + 1), d.delete("owner", revision=revision)
+            (False, True)
         """
-        return self._core.run(self._core.operations.delete, key, self._core.seconds(timeout))
+        return self._core.run(self._core.operations.delete, key, revision, self._core.seconds(timeout))
 
     @overload
     def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
@@ -1468,18 +1561,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> 0 < d.ttl("session") <= 61
             True
         """
-        item, ttl = self._with_ttl(key)
+        item, deadline = self._with_deadline(key)
         if item is None:
             raise KeyError(key)
-        return ttl
+        return None if deadline is None else seconds_until(deadline, self._core.node)
 
-    def _with_ttl(self, key: object) -> tuple[Item | None, float | None]:
-        """Return the item of a key and the seconds until the key expires. The item is None if the key is absent. The
-        number of seconds is None if the key doesn't expire."""
+    def _with_deadline(self, key: object) -> tuple[Item | None, int | None]:
         self._core.await_loaded()
-        node = self._core.node
-        item, deadline = with_deadline(node.machine, self._machine.find, key)
-        return item, None if deadline is None else max((deadline - node.cluster_clock.now()) / 1000, 0.0)
+        return with_deadline(self._core.node.machine, self._machine.find, key)
 
     def lease(self, ttl: float = 10.0) -> Lease:
         """Request a lease. The node's own thread renews it until it is revoked or this process ends.

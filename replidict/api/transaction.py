@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
 from replidict.api.leases import BaseLease
-from replidict.api.views import Items, Keys, Values
+from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
 from replidict.api.write_options import modifiers_of
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
@@ -419,6 +419,43 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         if data is None:
             raise KeyError(key)
         return self._codec.decode(key, data)  # type: ignore[no-any-return]
+
+    def versioned(self, key: K) -> Versioned[V] | None:
+        """Read a value with its revision and ttl: see `ReplicatedDict.versioned`.
+
+        Like any other read, this makes the transaction conflict with a concurrent write to the key.
+
+        Args:
+            key: The key.
+
+        Returns:
+            A `Versioned`, or None if the key is absent or this transaction has removed it.
+
+        Raises:
+            DecodingError: This machine can't decode the value.
+            ReplidictError: The transaction has ended, or it has stored a value under this key. That value has no
+                revision until the transaction is applied.
+
+        Example:
+            >>> mine = d.set("owner", "node 1")
+            >>> with d.transaction() as t:
+            ...     if t.versioned("owner").revision == mine:
+            ...         t.update(owner="node 2", previous="node 1")
+            >>> t.revision
+            2
+        """
+        if self._value_of(key) is None:
+            return None
+        full_key = self._keyspace.full_key(key)
+        if full_key in self._own:
+            raise ReplidictError(
+                f"{brief(key)} was written by this transaction, so it has no revision yet: call versioned() before the "
+                "write, or read t.revision after the transaction"
+            )
+        item = self._reads.find(full_key)
+        assert item is not None  # all reads see the same state
+        deadline = self._reads.deadline(full_key, item)
+        return versioned_of(self._codec.decode(key, item.value), item, deadline, self._state.node)
 
     @override
     def __contains__(self, key: object) -> bool:

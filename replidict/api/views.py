@@ -10,6 +10,7 @@ from typing_extensions import override
 
 from replidict.errors import DecodingError, brief
 from replidict.machine.outcomes import Item
+from replidict.node.local_node import LocalNode
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -27,7 +28,7 @@ class _Versioned(NamedTuple, Generic[V]):
 
 
 class Versioned(_Versioned[V]):
-    """A value and the revision at which it was written, for use with `ReplicatedDict.replace`.
+    """A value and the revision at which it was written, for use with `replace`, `set_if` and `delete`.
 
     It can be unpacked and compared like the tuple `(value, revision)`. `ttl` is not part of that tuple.
 
@@ -43,6 +44,19 @@ class Versioned(_Versioned[V]):
     def __repr__(self) -> str:
         ttl = "" if self.ttl is None else f", ttl={self.ttl}"
         return f"{type(self).__name__}(value={self.value!r}, revision={self.revision}{ttl})"
+
+
+def seconds_until(deadline: int, node: LocalNode) -> float:
+    """Return the seconds until a time on the cluster's clock, or 0 if it has passed."""
+    return max((deadline - node.cluster_clock.now()) / 1000, 0.0)
+
+
+def versioned_of(value: V, item: Item, deadline: int | None, node: LocalNode) -> Versioned[V]:
+    """Return the `Versioned` for an item and its decoded value. `deadline` is None if the key is permanent."""
+    found = Versioned(value, item.revision)
+    if deadline is not None:
+        found.ttl = seconds_until(deadline, node)
+    return found
 
 
 class Keys(KeysView[K]):

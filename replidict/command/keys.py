@@ -211,16 +211,23 @@ def _once(_ctx: click.Context, _parameter: click.Parameter, given: tuple[str, ..
     "--prefix", type=utf8, multiple=True, callback=_once, metavar="P",
     help="Atomically delete all keys that begin with P.",
 )  # fmt: skip
+@click.option(
+    "--if-revision", type=click.IntRange(0, NUMBER_MAX), metavar="N", help="Delete only if the key is at revision N."
+)
 @as_json_option
 @asking
-def delete(client: Client, key: str | None, literal_key: bool, prefix: str | None, as_json: bool) -> None:
+def delete(
+    client: Client, key: str | None, literal_key: bool, prefix: str | None, if_revision: int | None, as_json: bool
+) -> None:
     """Delete KEY, or all keys with a prefix.
 
-    Exits with status 1 if KEY doesn't exist.
+    Exits with status 1 if KEY doesn't exist, or is not at the given revision.
     """
     if (key is None) is (prefix is None):
         raise click.UsageError("give KEY or --prefix")
     if prefix is not None:
+        if if_revision is not None:
+            raise click.UsageError("--if-revision applies to one KEY, and can't be used with --prefix")
         if not prefix:
             raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
         count = client.request(lambda i, t: msg.DeletePrefixRequest(i, t, prefix), msg.CountAnswer).count
@@ -229,11 +236,16 @@ def delete(client: Client, key: str | None, literal_key: bool, prefix: str | Non
             hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
         return
     name = encode_key(read(key or "", literal_key))
-    held = client.request(lambda i, t: msg.DeleteRequest(i, t, name), msg.ConditionAnswer).held
+    if if_revision is None:
+        held = client.request(lambda i, t: msg.DeleteRequest(i, t, name), msg.ConditionAnswer).held
+        why = f"there is no key {key!r}"
+    else:
+        held = client.request(lambda i, t: msg.DeleteIfRequest(i, t, name, if_revision), msg.ConditionAnswer).held
+        why = f"not deleted: {key!r} is not at revision {if_revision}"
     if as_json:
         print_json({"done": held})
     if not held:
-        raise Failure(f"there is no key {key!r}")
+        raise Failure(why)
 
 
 @click.command()

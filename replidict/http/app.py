@@ -216,9 +216,9 @@ def _route(path: str) -> str:
 #
 # 1. Nothing blocks the event loop. Calls that may wait for a majority are awaited. Other slow calls run in the threads
 #    of a `Bulkhead`.
-# 2. The condition of a write is checked atomically with the write: `If-Match` calls `replace`, and `If-None-Match: *`
-#    calls `add`. Conditional deletes are refused, because the dict has no such operation.
-# 3. An ETag is the revision of the value. It is left out if the revision is unknown.
+# 2. The condition of a write is checked atomically with the write: a PUT calls `set_if`, and a DELETE passes
+#    `revision=`. Conditions that these can't express are refused.
+# 3. An ETag is the revision of the value.
 
 
 READY_WITHIN = 1.0
@@ -300,31 +300,33 @@ class Endpoints:
         aio = self._aio
         async with self._bodies.read(request) as body:
             value = json_value_of(body) if parse else value_of(body, request.headers.get("Content-Type", ""))
+            revision: int | None = None
             if condition is None:
                 revision = await _written(aio.set(key, value, ttl=ttl, timeout=timeout))
-                return Response(status_code=204, headers={"ETag": f'"{revision}"'})
-            if not condition.negated:
-                known = condition.revision
-                done = known is not None and await _written(
-                    aio.replace(key, value, revision=known, ttl=ttl, timeout=timeout)
-                )
+            elif not condition.negated:
+                if (known := condition.revision) is not None:
+                    revision = await _written(aio.set_if(key, value, revision=known, ttl=ttl, timeout=timeout))
             elif not condition.tags:
-                done = await _written(aio.add(key, value, ttl=ttl, timeout=timeout))
+                revision = await _written(aio.set_if(key, value, revision=None, ttl=ttl, timeout=timeout))
             else:
                 raise Problem("any-revision", "a PUT takes If-None-Match: * (only if absent), or If-Match")
-        if not done:
+        if condition is not None and revision is None:
             raise _unmet(key, condition)
-        return Response(status_code=201 if condition.negated else 204)
+        created = condition is not None and condition.negated
+        return Response(status_code=201 if created else 204, headers={"ETag": f'"{revision}"'})
 
     async def _delete(self, request: Request, key: str) -> Response:
         timeout = timeout_of(parameters_of(request, {"timeout"}))
-        if condition_of(request) is not None:
-            raise Problem(
-                "conditional-delete",
-                "it can't be done in one step; PUT a value that marks it as deleted, with If-Match",
-            )
-        if not await _written(self._aio.delete(key, timeout=timeout)):
-            raise _absent(key)
+        condition = condition_of(request)
+        if condition is None:
+            if not await _written(self._aio.delete(key, timeout=timeout)):
+                raise _absent(key)
+        elif condition.negated or not condition.tags:
+            raise Problem("conditional-delete", "give If-Match the ETag of the GET that read what is to be deleted")
+        elif (known := condition.revision) is None or not await _written(
+            self._aio.delete(key, revision=known, timeout=timeout)
+        ):
+            raise _unmet(key, condition)
         return Response(status_code=204)
 
     async def _increment(self, request: Request, key: str) -> Response:

@@ -43,7 +43,7 @@ PROBLEMS: dict[str, tuple[int, str]] = {
     "internal": (500, "Internal error"),
     "undecodable": (500, "This node can't decode the value"),
     "storage": (500, "The node's disk failed, and the node has stopped"),
-    "conditional-delete": (501, "Conditional deletes are not supported"),
+    "conditional-delete": (501, "A conditional delete needs If-Match with an ETag"),
     "any-revision": (501, "A condition must name exactly one revision"),
     "busy": (503, "The node is busy"),
     "closed": (503, "This node is not running"),

@@ -184,7 +184,7 @@ class Condition:
         """The revision that the condition names, or None if no key can have this ETag. Raises `Problem` if the header
         does not contain exactly one ETag."""
         if len(self.tags) != 1:
-            raise Problem("any-revision", "give If-Match one ETag: that of the GET that read what is to be replaced")
+            raise Problem("any-revision", "give If-Match one ETag: that of the GET that read the value")
         weak, text = self.tags[0]
         canonical = text.isascii() and text.isdigit() and len(text) < 19 and str(int(text)) == text
         return int(text) if canonical and not weak else None

@@ -75,6 +75,21 @@ def with_deadline(machine: StateMachine, find: Find, key: Any) -> tuple[Item | N
     return item, deadline
 
 
+def with_deadlines(
+    machine: StateMachine, find: Find, read: Callable[[], list[tuple[str, Item]]]
+) -> list[tuple[str, Item, int | None]]:
+    """Call `read`, and add to each pair the time at which its key expires, as `with_deadline` does.
+
+    The deadlines are read after the pairs. If one of these keys is written in between, everything is read again. If
+    that happens `TRIES` times in a row, that key gets the deadline of the later write.
+    """
+    for _ in range(TRIES):
+        found = [(key, item, *with_deadline(machine, find, key)) for key, item in read()]
+        if all(present is not None and present.revision == item.revision for _, item, present, _ in found):
+            break
+    return [(key, item, deadline) for key, item, _, deadline in found]
+
+
 def keys_in_order(
     machine: StateMachine, prefix: str, after: str | bytes | None, limit: int | None
 ) -> tuple[list[str], list[bytes]]:

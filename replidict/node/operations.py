@@ -284,19 +284,37 @@ class Operations(Generic[K, V]):
     ) -> Steps[bool]:
         """Store a value if the current one has this revision. Returns whether it was stored."""
         encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
-        revision = number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
+        revision = _revision_of(revision)
         if encoded is None:
             return False
         operation = modifiers.on(cmd.Replace(encoded, data, revision))
         return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
 
-    def delete(self, waiter: Waiter, key: K, seconds: float) -> Steps[bool]:
-        """Remove a key. Returns whether it was there."""
+    def set_if(
+        self, waiter: Waiter, key: K, value: V, revision: int | None, modifiers: Modifiers, seconds: float
+    ) -> Steps[int | None]:
+        """Store a value if the current one has this revision or, if `revision` is None, if the key is absent. Returns
+        the new revision, or None if nothing was stored."""
+        encoded = self._keyspace.encode(key) if revision is None else self._keyspace.encode_lookup(key)
+        data = self._values.encode(value, key)
+        revision = None if revision is None else _revision_of(revision)
+        if encoded is None:
+            return None
+        # `Add` and `Replace` return only a bool, whereas a transaction returns its revision.
+        operation = cmd.Transact([(encoded, revision)], [modifiers.expiring(cmd.Put(encoded, data))])
+        prepared = Prepared(fenced(operation, modifiers.fence), 2 * len(encoded) + len(data))
+        result = yield from waiter.write(prepared, seconds)
+        return result if isinstance(result, int) else None
+
+    def delete(self, waiter: Waiter, key: K, revision: int | None, seconds: float) -> Steps[bool]:
+        """Remove a key. If `revision` is not None, its value must have this revision. Returns whether it was
+        removed."""
         encoded = self._keyspace.encode_lookup(key)
-        return (
-            encoded is not None
-            and (yield from waiter.write(Prepared(cmd.Delete(encoded), len(encoded)), seconds)) is True
-        )
+        revision = None if revision is None else _revision_of(revision)
+        if encoded is None:
+            return False
+        operation = cmd.Delete(encoded) if revision is None else cmd.Remove(encoded, revision)
+        return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
 
     def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
         """Remove a key and return its value."""
@@ -508,6 +526,10 @@ class Operations(Generic[K, V]):
         return (
             yield from waiter.write(Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds)
         ) is True
+
+
+def _revision_of(revision: object) -> int:
+    return number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
 
 
 def _removal(operation: cmd.Remove) -> Prepared:

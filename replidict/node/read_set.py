@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any
 
 from replidict.machine.outcomes import Item
-from replidict.node.key_ranges import Result, within_a_step
+from replidict.node.key_ranges import Result, with_deadline, within_a_step
 from replidict.node.keyspace import Keyspace, in_insertion_order
 
 
@@ -72,6 +72,14 @@ class ReadSet:
         item = self._read(lambda: machine.find(key))
         self._seen[key] = encoded if item is None else item
         return item
+
+    def deadline(self, key: Hashable, item: Item) -> int | None:
+        """Return the time on the cluster's clock at which an item that was read expires, or None if it is permanent."""
+        present, deadline = with_deadline(self._machine, self._machine.find, key)
+        if present is None or present.revision != item.revision:
+            self.changed = self._compare() or []
+            raise Changed
+        return deadline
 
     def encoded(self, key: Hashable) -> bytes:
         """Encode a key. Raises `EncodingError` if it can't be stored as a key."""

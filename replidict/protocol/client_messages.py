@@ -271,6 +271,15 @@ class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
     change: Literal["retry", "cancel"]
 
 
+class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
+    """Remove a key if its value has this revision. `revision` is not a field of `DeleteRequest`, because earlier
+    releases would ignore it and remove the key anyway. Answer: `ConditionAnswer`."""
+
+    since = 4
+    key: bytes
+    revision: Number
+
+
 Request = (
     GetRequest
     | SetRequest
@@ -300,6 +309,7 @@ Request = (
     | ListJobsRequest
     | ListQueuesRequest
     | ChangeJobRequest
+    | DeleteIfRequest
 )
 
 

@@ -335,9 +335,10 @@ class RequestHandler:
                 return self._set_many(request, left)
             case msg.IncrementRequest():
                 return self._increment(request, left)
-            case msg.DeleteRequest():
+            case msg.DeleteRequest() | msg.DeleteIfRequest():
+                revision = request.revision if isinstance(request, msg.DeleteIfRequest) else None
                 return msg.ConditionAnswer(
-                    request.id, run(self._node, self._operations.delete, decode_key(request.key), left)
+                    request.id, run(self._node, self._operations.delete, decode_key(request.key), revision, left)
                 )
             case msg.DeletePrefixRequest():
                 count = run(

@@ -18,7 +18,7 @@ PROGRAM = """\
 from collections.abc import Iterator
 from typing import Any, assert_type
 
-from replidict import TLS, ReplicatedDict, ReplidictError, SubDict, Transaction
+from replidict import TLS, ReplicatedDict, ReplidictError, SubDict, Transaction, Versioned
 
 d = ReplicatedDict[str, int]("d", peers=["b:1"])
 ReplicatedDict[str, int]("d", peers=("b:1",))
@@ -40,6 +40,11 @@ assert_type(d.popitem(), tuple[str, int])
 assert_type(d.setdefault("a", 1), int)
 assert_type(d.delete("a", timeout=1), bool)
 assert_type(d.set("a", 1), int)
+assert_type(d.set_if("a", 1, revision=None), int | None)
+d.set_if("a", 1)  # wrong
+assert_type(d.scan(), list[tuple[str, int]])
+assert_type(d.scan(versioned=True), list[tuple[str, Versioned[int]]])
+assert_type(d.aio.scan(versioned=True), list[tuple[str, Versioned[int]]])
 d["a"] = "x"  # wrong
 d.set("a", "x")  # wrong
 d.setdefault("a", "x")  # wrong

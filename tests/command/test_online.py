@@ -198,6 +198,17 @@ def test_conditions(nodes: list[Dict]) -> None:
         assert run(d, "set", KEY, "fourth", *wrong).exit_code == 2
 
 
+def test_a_conditional_delete(nodes: list[Dict]) -> None:
+    """`delete --if-revision` removes the key only if it is at that revision, and the status says whether it did."""
+    d = nodes[0]
+    revision = d.set(KEY, "first")
+    done = run(d, "delete", KEY, "--if-revision", str(revision + 1), "--json")
+    assert done.exit_code == 1 and json.loads(done.stdout) == {"done": False} and "not at revision" in done.stderr
+    assert run(d, "delete", "--prefix", KEY, "--if-revision", str(revision)).exit_code == 2 and KEY in d
+    out(d, "delete", KEY, "--if-revision", str(revision))
+    assert KEY not in d
+
+
 def test_keys(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """Keys are listed in order, by prefix, after a key and up to a limit, page by page. Patterns get a hint."""
     names = [f"{KEY}/{number:03}" for number in range(50)]

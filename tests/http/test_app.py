@@ -196,6 +196,17 @@ def test_a_conditional_put(d: Dict, client: TestClient) -> None:
     assert d == {"k": "b", "new": "c"}
 
 
+def test_conditional_writes_need_no_read_in_between(d: Dict, client: TestClient) -> None:
+    """A conditional PUT returns the new ETag. With `If-Match`, DELETE removes only the value that has this ETag."""
+    first = client.put("/kv/k", content="a", headers={"If-None-Match": "*"}).headers["ETag"]
+    second = client.put("/kv/k", content="b", headers={"If-Match": first}).headers["ETag"]
+    for tag in (first, f"W/{second}", '"x"', '"0"'):
+        assert_problem(client.delete("/kv/k", headers={"If-Match": tag}), "precondition-failed", 412)
+    assert client.get("/kv/k").headers["ETag"] == second
+    assert client.delete("/kv/k", headers={"If-Match": second}).status_code == 204 and d == {}
+    assert_problem(client.delete("/kv/k", headers={"If-Match": second}), "precondition-failed", 412)
+
+
 def test_malformed_conditions(d: Dict, client: TestClient) -> None:
     """A malformed condition is refused, not ignored. The error shows an example, because the quotes are easily
     forgotten."""
@@ -238,7 +249,7 @@ def test_what_cannot_be_done_in_one_step_is_refused(d: Dict, client: TestClient)
     """A condition that can't be checked atomically with the write is refused, and nothing is written."""
     d["k"] = "a"
     refused: list[tuple[str, Any, str]] = [
-        ("DELETE", {"If-Match": '"1"'}, "conditional-delete"),
+        ("DELETE", {"If-Match": '"1", "2"'}, "any-revision"),
         ("DELETE", {"If-Match": "*"}, "conditional-delete"),
         ("DELETE", {"If-None-Match": "*"}, "conditional-delete"),
         ("POST", {"If-Match": '"1"'}, "bad-argument"),

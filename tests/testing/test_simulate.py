@@ -180,7 +180,7 @@ def test_what_would_wait_in_real_time_is_refused() -> None:
         "run_as_leader": ("name", print), "remove_peer": ("n0:7000",),
         "set_many": ({"k": 1},), "delete_many": (["k"],),
     }  # fmt: skip
-    named = {"break_lock": {"token": 1}, "replace": {"revision": 1}}
+    named = {"break_lock": {"token": 1}, "replace": {"revision": 1}, "set_if": {"revision": 1}}
     refused: list[str] = []
 
     async def program(d: Any, node: int, random: random.Random) -> None:

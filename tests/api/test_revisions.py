@@ -1,0 +1,144 @@
+"""Writes that depend on a revision, and reads that return one: `set_if`, `delete`, `scan` and `t.versioned`."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from replidict import LeaseLost, LockLost, ReplicatedDict, ReplidictError, TransactionConflict
+from replidict.node import key_ranges
+from replidict.testing import simulate
+from tests.support.clusters import QUICK
+
+
+@dataclass
+class User:
+    name: str
+
+
+def test_set_if_returns_the_new_revision(own_or_attached):
+    """It stores only if the key is at the revision, or absent for None. Otherwise it returns None."""
+    d = own_or_attached
+    assert d.set_if("k", "a", revision=1) is None and d.set_if("k", "a", revision=0) is None
+    first = d.set_if("k", "a", revision=None, ttl=900)
+    assert d.versioned("k") == ("a", first) and 0 < d.ttl("k") <= 901
+    d["other"] = 1
+    second = d.set_if("k", "b", revision=first)
+    assert d.set_if("k", "c", revision=first) is None and d.set_if("k", "c", revision=None) is None
+    assert d.versioned("k") == ("b", second) and second == d.revision and d.ttl("k") is None
+
+
+def test_set_if_takes_a_lease_and_a_fence(d):
+    """The key ends with its lease. With a lost lease or lock, nothing is stored."""
+    with d.lease() as lease, d.lock("l") as held:
+        assert d.set_if("k", 1, revision=None, lease=lease, fence=held)
+    with pytest.raises(LeaseLost):
+        d.set_if("k", 1, revision=None, lease=lease)
+    with pytest.raises(LockLost):
+        d.set_if("k", 1, revision=None, fence=held)
+    assert d == {}
+
+
+def test_delete_with_a_revision(own_or_attached):
+    """A key that was written again stays, even if it has the same value."""
+    d = own_or_attached
+    first, second = d.set("k", "a"), d.set("k", "a")
+    assert d.delete("k", revision=first) is False and d.delete("k", revision=0) is False and "k" in d
+    assert d.delete("k", revision=second) is True and "k" not in d
+    assert d.delete("k", revision=second) is False
+
+
+@pytest.mark.parametrize("wrong", [True, False, -1, "1", 1.0, 2**63, ("a", 1)])
+def test_an_invalid_revision_is_refused(d, wrong):
+    """It is never taken for 1, or for no condition."""
+    d["k"] = "a"
+    for call in (lambda: d.delete("k", revision=wrong), lambda: d.set_if("k", "b", revision=wrong)):
+        with pytest.raises(ValueError, match="must be a revision"):
+            call()
+    assert d == {"k": "a"}
+
+
+def test_a_versioned_scan(own_or_attached):
+    """Each value comes with its revision and its ttl, page by page."""
+    d = own_or_attached
+    a, b = d.set("p/a", 1), d.set("p/b", 2, ttl=900)
+    d["q"] = 3
+    found = d.scan("p/", versioned=True)
+    assert found == [("p/a", (1, a)), ("p/b", (2, b))] == d.aio.scan("p/", versioned=True)
+    assert found[0][1].ttl is None and 0 < found[1][1].ttl <= 901
+    assert d.scan(after="q", limit=1, reverse=True, versioned=True) == [("p/b", (2, b))]
+
+
+def test_a_scan_does_not_mix_a_value_with_a_later_ttl(d, monkeypatch):
+    """If a key is written between the reads of its value and of its deadline, the scan starts over."""
+    d.set("k", "expiring", ttl=900)
+    read = key_ranges.with_deadline
+
+    def write_first(*arguments):
+        monkeypatch.undo()
+        d["k"] = "permanent"
+        return read(*arguments)
+
+    monkeypatch.setattr(key_ranges, "with_deadline", write_first)
+    [(_, found)] = d.scan(versioned=True)
+    assert (found.value, found.ttl) == ("permanent", None)
+
+
+def test_versioned_in_a_transaction(own_or_attached):
+    """It is a read like any other. A value that the transaction itself has stored has no revision yet."""
+    d = own_or_attached
+    revision = d.set("k", "a", ttl=900)
+    with d.transaction() as t:
+        assert t.versioned("k") == ("a", revision) and 0 < t.versioned("k").ttl <= 901
+        t["new"] = 1
+        with pytest.raises(ReplidictError, match="'new' was written by this transaction"):
+            t.versioned("new")
+        del t["k"]
+        assert t.versioned("k") is None
+    for key in ("new", "absent"):
+        with pytest.raises(TransactionConflict), d.transaction() as t:
+            t.versioned(key)
+            d.submit(key, 2).result()
+            t["other"] = 1
+
+
+def test_a_transaction_does_not_mix_a_value_with_a_later_ttl(d):
+    """After an iteration, values come from a copy. The ttl of a key that has been written since is not known."""
+    d.set("k", "a", ttl=900)
+    with pytest.raises(TransactionConflict), d.transaction() as t:
+        list(t)
+        d.submit("k", "b").result()
+        t.versioned("k")
+
+
+@pytest.mark.parametrize("custom", [False, True])
+def test_typed_views_and_codecs(tmp_path, custom):
+    """All four use the prefix and the type of a view, and the codec of the dict."""
+    codec = SimpleNamespace(encode=lambda value: json.dumps(value).encode(), decode=json.loads)
+    with ReplicatedDict(tmp_path / "d", options=QUICK, timeout=60, **({"codec": codec} if custom else {})) as d:
+        users = d.sub("users/", type=User)
+        revision = users.set_if("ann", User("Ann"), revision=None)
+        assert d.scan(versioned=True) == [("users/ann", ({"name": "Ann"}, revision))]
+        assert users.scan(versioned=True) == [("ann", (User("Ann"), revision))]
+        assert d.transact(lambda t: t.sub(users).versioned("ann")) == (User("Ann"), revision)
+        assert users.transact(lambda t: t.versioned(5)) is None
+        assert users.set_if(5, User("Bob"), revision=revision) is None and not users.delete(5, revision=revision)
+        assert users.delete("ann", revision=revision) and d == {}
+
+
+@pytest.mark.simulated
+def test_one_of_the_nodes_that_race_wins():
+    """In the simulator, one node creates the key, and can then renew and delete it without reading it."""
+    results = []
+
+    async def program(d, node, random):
+        if revision := await d.set_if("owner", node, revision=None):
+            revision = await d.set_if("owner", node, revision=revision)
+            results.append(d.scan(versioned=True) == [("owner", (node, revision))])
+            results.append(await d.delete("owner", revision=revision - 1))
+
+    simulate(program, seed=1, faults=())
+    assert results == [True, False]
