@@ -354,9 +354,10 @@ def test_a_thread_whose_start_is_interrupted_can_be_started_again() -> None:
 def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a job ends its thread, for instance with SystemExit, another thread runs the remaining jobs."""
     monkeypatch.setattr(threading, "excepthook", lambda failed: None)
-    let_go = threading.Event()
+    let_go, leaving = threading.Event(), []
 
     def leave() -> None:
+        leaving.append(threading.current_thread())
         assert let_go.wait(PATIENCE)
         raise SystemExit
 
@@ -367,6 +368,7 @@ def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     assert waiting.result(10) == 7 and workers.submit(int, "8").result(10) == 8
     workers.close()
     workers.join()
+    leaving[0].join()  # its successor may have finished before it has called the hook
 
 
 def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
