@@ -1,24 +1,22 @@
-"""Run benchmarks, print their tables and write reports: `python -m benchmarks [names...]`."""
+"""Run benchmarks, print their tables and publish their figures: `python -m benchmarks [names...]`."""
 
 from __future__ import annotations
 
 import argparse
-import json
-import os
-import shlex
 import signal
 import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from time import perf_counter
-from typing import Any, NoReturn
+from typing import NoReturn
 
+from benchmarks import page
 from benchmarks.machine import describe
 from benchmarks.picture import FORMATS, draw
 from benchmarks.picture import missing as no_picture
-from benchmarks.report import markdown, plain
-from benchmarks.results import Result, Row, medians
+from benchmarks.report import plain
+from benchmarks.results import Caveat, Result, Row, Saved, load, medians, save
 from benchmarks.settings import PEERS, Settings, present_peers
 from benchmarks.suite import BENCHMARKS
 from benchmarks.suite.benchmark import Benchmark
@@ -31,8 +29,10 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="say what there is, and stop")
     parser.add_argument("--quick", action="store_true", help="a short smoke run, whose figures mean little")
     parser.add_argument("--runs", type=int, default=None, help="rounds to take the medians of (default 3; quick: 1)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures, of every round, as JSON")
-    parser.add_argument("--markdown", type=Path, metavar="FILE", help="write the report, as in docs/benchmarks.md")
+    parser.add_argument("--publish", action="store_true", help="update the saved results and docs/benchmarks.md")
+    parser.add_argument("--render", action="store_true", help="measure nothing: use the saved results")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="save the figures; other benchmarks in FILE are kept")
+    parser.add_argument("--markdown", type=Path, metavar="FILE", help="write docs/benchmarks.md with these figures")
     parser.add_argument("--picture", type=Path, metavar="FILE", help="draw the writes (.svg or .png; needs matplotlib)")
     parser.add_argument("--without", action="append", default=[], choices=PEERS, help="leave out a peer")
     parser.add_argument("--directory", type=Path, help="where the nodes keep their files (default: a temporary one)")
@@ -42,14 +42,18 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
             parser.error(f"no benchmark is called {name!r}: try --list")
     if found.runs is not None and found.runs < 1:
         parser.error("--runs must be at least 1")
+    if found.publish:
+        if found.quick or found.json or found.markdown or found.picture:
+            parser.error("--publish can't be combined with --quick, --json, --markdown or --picture")
+        found.json, found.markdown, found.picture = page.RESULTS, page.PAGE, page.PICTURE
+    if found.render and (found.names or not (found.json and found.json.is_file())):
+        parser.error("--render takes no names, and needs --publish or the --json of an earlier run")
     for name in ("json", "markdown", "picture"):
         file: Path | None = getattr(found, name)
         if file is not None and (file.is_dir() or not file.parent.is_dir()):
             parser.error(f"--{name} {file}: must be a file in a directory that there is")
     if found.picture and found.picture.suffix not in FORMATS:
         parser.error(f"--picture {found.picture}: must end in {' or '.join(FORMATS)}")
-    if found.picture and found.names and "writes" not in found.names:
-        parser.error("--picture draws what writes has measured: name that as well")
     if found.directory and not found.directory.is_dir():
         parser.error(f"--directory {found.directory}: there is no such directory")
     return found
@@ -61,17 +65,15 @@ def run(benchmark: Benchmark, settings: Settings, runs: int) -> Result:
     rows: list[Row] = []
     start = perf_counter()
     try:
-        for _ in range(runs if benchmark.repeated else 1):
+        for _ in range(runs):
             for each in benchmark.measure(settings):
                 if isinstance(each, Row):
                     rows.append(each)
-                elif each.text not in result.notes:
-                    result.notes.append(each.text)
+                elif each.text not in (remarks := result.caveats if isinstance(each, Caveat) else result.notes):
+                    remarks.append(each.text)
     except Exception as error:  # noqa: BLE001 -- shown in the report and by the exit status
         result.failed = f"{type(error).__name__}: {error}"
     result.rows, result.runs = medians(rows)
-    if not benchmark.repeated and runs > 1:
-        result.notes.append("one round")
     result.seconds = perf_counter() - start
     return result
 
@@ -81,21 +83,34 @@ def stop(number: int, _frame: object) -> NoReturn:
     raise SystemExit(128 + number)
 
 
-def picture(options: argparse.Namespace, results: list[Result]) -> None:
-    """Draw the picture, if the writes were measured."""
-    writes = next((result for result in results if result.name == "writes" and result.rows), None)
-    if options.picture and writes is not None:
-        draw(writes, options.picture)
-
-
-def write(options: argparse.Namespace, results: list[Result], about: dict[str, Any]) -> None:
-    """Write the reports. Called after each benchmark, so that an interrupted run keeps its results."""
+def write(options: argparse.Namespace, saved: Saved) -> None:
+    """Write the JSON file and the page. Called after each benchmark, so that an interrupted run keeps its results."""
     if options.json:
-        whole = {**about, "benchmarks": {result.name: result.as_json() for result in results}}
-        options.json.write_text(json.dumps(whole, indent=1) + "\n")
+        save(saved, options.json)
     if options.markdown:
-        drawn = os.path.relpath(options.picture, options.markdown.parent) if options.picture else None
-        options.markdown.write_text(markdown(results, about, drawn))
+        options.markdown.write_text(page.render(page.PAGE.read_text(), saved))
+
+
+def measure(options: argparse.Namespace, saved: Saved) -> bool:
+    """Run the chosen benchmarks, and replace their results in `saved`. Returns whether all of them succeeded."""
+    peers, left_out = present_peers(options.without)
+    chosen = [each for each in BENCHMARKS if (each.name in options.names if options.names else each.by_default)]
+    with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=options.directory) as directory:
+        settings = Settings(Path(directory), options.quick, peers)
+        about = {**describe(Path(directory), peers), "quick": options.quick, "left out": left_out}
+        print(f"{about['processor']}, {about['cpus']} CPUs, files on {about['file system']}; {about['versions']}")
+        for line in left_out:
+            print(line)
+        if about["file system"] == "tmpfs":
+            print("the files are in memory, where syncing costs nothing: choose another place by --directory")
+        for benchmark in chosen:
+            runs = (options.runs or (1 if options.quick else 3)) if benchmark.repeated else 1
+            result = run(benchmark, settings, runs)
+            result.about = {**about, "runs": runs}
+            print("\n" + plain(result), flush=True)
+            saved[result.name] = result.as_json()
+            write(options, saved)
+    return not any(saved[each.name]["failed"] for each in chosen)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -106,33 +121,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     for reason in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(reason, stop)
-    peers, left_out = present_peers(options.without)
     if options.picture and (undrawable := no_picture()):
         print(undrawable)
         options.picture = None
-    runs = options.runs or (1 if options.quick else 3)
-    chosen = [each for each in BENCHMARKS if (each.name in options.names if options.names else each.by_default)]
-    results: list[Result] = []
-    with tempfile.TemporaryDirectory(prefix="replidict-benchmarks-", dir=options.directory) as directory:
-        settings = Settings(Path(directory), options.quick, peers)
-        about = {
-            **describe(Path(directory), peers),
-            "command": shlex.join(["python", "-m", "benchmarks", *(sys.argv[1:] if argv is None else argv)]),
-            "quick": options.quick,
-            "runs": runs,
-            "left out": left_out,
-        }
-        print(f"{about['processor']}, {about['cpus']} CPUs, files on {about['file system']}; {about['versions']}")
-        for line in left_out:
-            print(line)
-        if about["file system"] == "tmpfs":
-            print("the files are in memory, where syncing costs nothing: choose another place by --directory")
-        for benchmark in chosen:
-            results.append(run(benchmark, settings, runs))
-            print("\n" + plain(results[-1]), flush=True)
-            write(options, results, about)
-    picture(options, results)
-    return 1 if any(result.failed for result in results) else 0
+    saved = load(options.json) if options.json else {}
+    succeeded = options.render or measure(options, saved)
+    write(options, saved)
+    if options.picture and "writes" in saved and saved["writes"]["rows"]:
+        draw(saved["writes"], options.picture)
+    return 0 if succeeded else 1
 
 
 if __name__ == "__main__":

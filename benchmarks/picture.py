@@ -5,10 +5,11 @@ from __future__ import annotations
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-
-from benchmarks.results import Result
+from statistics import median
+from typing import Any
 
 FORMATS = (".svg", ".png")
+LABELS = {"raft": "hashicorp/raft", "stock": "PySyncObj (no sync)"}
 
 
 def missing() -> str | None:
@@ -18,17 +19,17 @@ def missing() -> str | None:
     return None
 
 
-def draw(writes: Result, path: Path) -> None:
-    """Write the picture to `path`, whose suffix selects the format."""
+def draw(writes: dict[str, Any], path: Path) -> None:
+    """Draw the saved result of `writes` to `path`, whose suffix selects the format."""
     matplotlib = import_module("matplotlib")
     matplotlib.use("Agg")
     plots = import_module("matplotlib.pyplot")
     lines: dict[tuple[str, str], list[tuple[int, float, float]]] = {}
-    for row in writes.rows:
-        threads, place = row.case["threads"], str(row.case["at"])
-        if row.case["nodes"] == 3 and isinstance(threads, int):
-            figures = (threads, row.figures["p50 ms"], row.figures["per s"])
-            lines.setdefault((row.system, place), []).append(figures)
+    for row in writes["rows"]:
+        case, figures = row["case"], row["figures"]
+        if case["nodes"] == 3 and "p50 ms" in figures:
+            point = (case["threads"], median(figures["p50 ms"]), median(figures["per s"]))
+            lines.setdefault((LABELS.get(row["system"], row["system"]), case["at"]), []).append(point)
     lines = {name: points for name, points in lines.items() if len(points) > 1}  # the floor is measured with one thread
     figure, (latency, rate) = plots.subplots(1, 2, figsize=(11, 4.2), layout="constrained")
     colours = {system: f"C{number}" for number, system in enumerate(dict.fromkeys(system for system, _ in lines))}
@@ -37,7 +38,7 @@ def draw(writes: Result, path: Path) -> None:
         threads_axis = [each[0] for each in points]
         latency.plot(threads_axis, [each[1] for each in points], label=f"{system}, {place}", **style)
         rate.plot(threads_axis, [each[2] for each in points], label=f"{system}, {place}", **style)
-    for axes, title, unit in ((latency, "Latency (p50)", "ms"), (rate, "Throughput", "writes/s")):
+    for axes, title, unit in ((latency, "Median latency", "ms"), (rate, "Throughput", "writes/s")):
         axes.set_xscale("log", base=2)
         axes.set_yscale("log")
         axes.set_xticks(sorted({each[0] for points in lines.values() for each in points}))

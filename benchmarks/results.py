@@ -1,10 +1,13 @@
-"""The results of a benchmark: rows of figures, and notes."""
+"""The results of a benchmark: rows of figures and notes, and the JSON file that keeps them."""
 
 from __future__ import annotations
 
+import json
+import re
 import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 ANY = "-"
@@ -16,6 +19,10 @@ class Note:
     """A remark below the table."""
 
     text: str
+
+
+class Caveat(Note):
+    """A remark that the figures of this run must not be published without, such as that some calls failed."""
 
 
 @dataclass(frozen=True)
@@ -38,13 +45,16 @@ class Result:
 
     name: str
     title: str
-    compare: tuple[str, ...]
-    against: tuple[str, ...]
+    compare: tuple[str, ...] = ()
+    against: tuple[str, ...] = ()
     rows: list[Row] = field(default_factory=list)
     runs: list[list[Row]] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    caveats: list[str] = field(default_factory=list)
     seconds: float = 0.0
     failed: str | None = None
+    about: dict[str, Any] = field(default_factory=dict)
+    """The machine, the software, the date, and the number of rounds."""
 
     def ratios(self, row: Row) -> dict[str, float]:
         """Return the ratios of a row's figures to those of other systems in the same case. Only rows of replidict have
@@ -69,23 +79,42 @@ class Result:
         return list(groups.values())
 
     def as_json(self) -> dict[str, Any]:
-        """Return the result as it is written to the JSON file."""
+        """Return the result as it is written to the JSON file. Each figure is a list of all its measurements."""
         return {
             "title": self.title,
-            "seconds": round(self.seconds, 3),
+            "about": self.about,
+            "seconds": round(self.seconds),
             "failed": self.failed,
             "notes": self.notes,
+            "caveats": self.caveats,
             "rows": [
                 {
                     "system": row.system,
                     "case": row.case,
-                    "figures": row.figures,
-                    "ratios": self.ratios(row),
-                    "runs": [each.figures for each in run] if len(run) > 1 else [],
+                    "figures": {
+                        name: [float(f"{each.figures[name]:.4g}") for each in run if name in each.figures]
+                        for name in row.figures
+                    },
                 }
                 for row, run in zip(self.rows, self.runs, strict=True)
             ],
         }
+
+
+Saved = dict[str, dict[str, Any]]
+"""The content of a JSON file: `Result.as_json()` of each benchmark, by its name."""
+
+
+def load(file: Path) -> Saved:
+    """Return the results in a file, or none if it doesn't exist yet."""
+    saved: Saved = json.loads(file.read_text()) if file.exists() else {}
+    return saved
+
+
+def save(saved: Saved, file: Path) -> None:
+    """Write results to a file, with the measurements of each figure on one line."""
+    text = re.sub(r"\[\n([-+.,\de\s]+)\]", lambda found: f"[{' '.join(found[1].split())}]", json.dumps(saved, indent=1))
+    file.write_text(text + "\n")
 
 
 def matches(case: dict[str, str | int], wanted: dict[str, str | int]) -> bool:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import disk_cache, etcd, hashicorp
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Note, Row
 from benchmarks.systems import Cluster, cluster
 
 T = TypeVar("T")
@@ -68,6 +68,6 @@ def in_microseconds(figures: dict[str, float]) -> dict[str, float]:
 
 
 def complaints(system: str, found: dict[str, Any]) -> Iterator[Note]:
-    """Yield a note if some calls failed. The figures don't include those calls."""
+    """Yield a caveat if some calls failed. The figures don't include those calls."""
     if found["errors"]:
-        yield Note(f"{system}: {found['errors']} calls failed, the first with {found['error']}")
+        yield Caveat(f"{system}: {found['errors']} of the calls failed, the first with {found['error']}")

@@ -1,7 +1,7 @@
-"""Measures clusters with long distances, slow disks, and many members, watches or keys: the figures of docs/scale.md.
+"""Simulates clusters with long distances or many read replicas, and prints the tables of docs/scale.md.
 
-`python -m tools.scale ROW` prints one of the tables. `area` and `readers` are simulated (whole nodes on a simulated
-clock, network and disk). `watches` and `keys` are measured on this machine.
+`python -m tools.scale TABLE` runs whole nodes on a simulated clock, network and disk, so its figures don't depend on
+the machine or its load. Each row combines three runs with different seeds.
 """
 
 from __future__ import annotations
@@ -9,20 +9,19 @@ from __future__ import annotations
 import argparse
 import logging
 import os
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import product, starmap
 from pathlib import Path
 from statistics import median
 from unittest import mock
 
 from typing_extensions import override
 
-from replidict import Options, ReplicatedDict
+from replidict import Options
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.node.proposals import Write
@@ -35,14 +34,18 @@ from replidict.testing.simulator.machine import CLUSTER_ID, Machine, World
 VALUE = b"x" * 100
 """The value that all tables use."""
 
+SEEDS = (1, 2, 3)
+
 
 class Far(World):
     """A simulated cluster of voters and readers. Messages take `round_trip` seconds there and back."""
 
-    def __init__(self, voters: int, directory: Path, options: Options, readers: int, round_trip: float) -> None:
+    def __init__(
+        self, seed: int, voters: int, directory: Path, options: Options, readers: int, round_trip: float
+    ) -> None:
         self.voters = [f"v{number}:7000" for number in range(voters)]
         self.readers = [f"zr{number}:7000" for number in range(readers)]
-        super().__init__(1, [*self.voters, *self.readers], options, directory, shows_messages=False)
+        super().__init__(seed, [*self.voters, *self.readers], options, directory, shows_messages=False)
         self.network.delay = (round_trip / 2, round_trip / 2 * 1.1)
 
     @override
@@ -73,14 +76,16 @@ class Far(World):
 
 
 @contextmanager
-def far(voters: int, options: Options | None = None, *, readers: int = 0, round_trip: float = 0.0005) -> Iterator[Far]:
+def far(
+    voters: int, options: Options | None = None, *, readers: int = 0, round_trip: float = 0.0005, seed: int = 1
+) -> Iterator[Far]:
     """Create a simulated cluster, without starting it."""
     base = "/dev/shm" if os.path.isdir("/dev/shm") else None
     with (
         tempfile.TemporaryDirectory(prefix="replidict-scale-", dir=base) as directory,
         mock.patch.object(network, "MOST_MESSAGES", 1 << 40),
     ):
-        world = Far(voters, Path(directory), options or Options(), readers, round_trip)
+        world = Far(seed, voters, Path(directory), options or Options(), readers, round_trip)
         try:
             yield world
         finally:
@@ -142,162 +147,82 @@ def table(titles: str, rows: Iterator[list[object]]) -> None:
         print(f"| {' | '.join(map(str, row))} |", flush=True)
 
 
-# -- simulated --------------------------------------------------------------------------------------------------------
-
-
-def patient(round_trip: float) -> Options:
+def options_for(round_trip: float) -> Options:
     """Return options that suit this round trip; see docs/scale.md."""
     heartbeat = max(0.1, round_trip)
     return Options(heartbeat=heartbeat, election_timeout=max(0.5, 5 * heartbeat))
 
 
-def area(voters: int, round_trip: float, minutes: float = 5, outages: int = 10) -> list[object]:
-    """Return a row of the table for long distances."""
-    options = patient(round_trip)
-    with far(voters, options, round_trip=round_trip) as world:
-        leader = world.settle()
-        follower = next(machine for machine in world.machines.values() if machine is not leader)
-        writes, remote = times(world, leader, 20), times(world, follower, 20)
-        reads, elsewhere = times(world, leader, 5, reads=True), times(world, follower, 5, reads=True)
-        term = world.term
-        world.pass_time(minutes * 60)
-        elections = world.term - term
-        killed = [outage(world, silently=False) for _ in range(outages)]
-        lost = [outage(world, silently=True) for _ in range(outages)]
-    return [
-        voters, milliseconds(round_trip), f"{options.heartbeat:g}, {options.election_timeout:g} s",
-        milliseconds(median(writes)), milliseconds(median(remote)), milliseconds(median(reads)),
-        milliseconds(median(elsewhere)), elections, f"{median(killed):.1f} s, {max(killed):.1f} s",
-        f"{median(lost):.1f} s, {max(lost):.1f} s",
-    ]  # fmt: skip
+def latency(voters: int, round_trip: float) -> list[object]:
+    """Return a row of the table of latencies over long distances."""
+    rounds = []
+    for seed in SEEDS:
+        with far(voters, options_for(round_trip), round_trip=round_trip, seed=seed) as world:
+            leader = world.settle()
+            follower = next(machine for machine in world.machines.values() if machine is not leader)
+            cases = product((False, True), (leader, follower))
+            rounds.append([median(times(world, machine, 5, reads=reads)) for reads, machine in cases])
+    return [voters, milliseconds(round_trip), *(milliseconds(median(each)) for each in zip(*rounds, strict=True))]
 
 
-def readers(number: int, seconds: float = 10) -> list[object]:
+def failover(voters: int, round_trip: float) -> list[object]:
+    """Return a row of the table of failovers over long distances."""
+    killed: list[float] = []
+    lost: list[float] = []
+    elections = 0
+    for seed in SEEDS:
+        with far(voters, options_for(round_trip), round_trip=round_trip, seed=seed) as world:
+            world.settle()
+            term = world.term
+            world.pass_time(100)
+            elections += world.term - term
+            killed += [outage(world, silently=False) for _ in range(5)]
+            lost += [outage(world, silently=True) for _ in range(5)]
+    outages = (f"{median(each):.1f} s ({max(each):.1f})" for each in (killed, lost))
+    return [voters, milliseconds(round_trip), *outages, elections]
+
+
+def readers(number: int, seconds: float = 0.5) -> list[object]:
     """Return a row of the table for read replicas: three voters, and `number` members without a vote."""
-    with far(3, readers=number) as world:
-        leader = world.settle()
-        spent = [0.0]
-        step = leader._step
-
-        def timed() -> None:
-            began = time.process_time()
-            step()
-            spent[0] += time.process_time() - began
-
-        leader._step = timed  # type: ignore[method-assign]
-        world.pass_time(seconds)
-        idle, spent[0] = spent[0] / seconds, 0.0
-        sent = world.network.messages
-        took = times(world, leader, seconds)
-        busy = max(spent[0] - idle * seconds, 0.0) / len(took)
-        messages = (world.network.messages - sent) / len(took)
-        assert leader.node is not None
-        index = leader.node.engine.state.last_applied
-        world.pass_time(1)
-        behind = sum(m.node is None or m.node.engine.state.last_applied < index for m in world.machines.values())
-    return [number, milliseconds(median(took)), f"{messages:.0f}", f"{busy * 1e6:.0f} µs", f"{idle:.1%}", behind]
+    latencies, messages, behind = [], [], 0
+    for seed in SEEDS:
+        with far(3, readers=number, seed=seed) as world:
+            leader = world.settle()
+            before = world.network.messages
+            times(world, leader, 0)
+            world.pass_time(seconds)
+            idle, before = world.network.messages - before, world.network.messages
+            took = times(world, leader, seconds)
+            latencies.append(median(took))
+            messages.append((world.network.messages - before - idle) / len(took))
+            assert leader.node is not None
+            index = leader.node.engine.state.last_applied
+            behind += sum(m.node is None or m.node.engine.state.last_applied < index for m in world.machines.values())
+    return [number, milliseconds(median(latencies)), f"{median(messages):.0f}", behind]
 
 
-# -- measured on this machine -----------------------------------------------------------------------------------------
-
-
-def watches(number: int, writes: int = 2_000) -> list[object]:
-    """Return a row of the table for watches in one process: first `number` watches of a single key each, then as many
-    watches of all keys."""
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        ReplicatedDict[str, bytes](Path(directory) / "d", options=Options(durability="process")) as d,
-    ):
-        d["warm"] = VALUE
-        alone = _write_time(d, writes)
-        before = _resident()
-        open_ = [d.watch(f"watched/{n}") for n in range(number)]
-        each = (_resident() - before) / number
-        of_one_key = _write_time(d, writes)
-        d["watched/7"] = VALUE
-        change = open_[7].next(timeout=10)
-        assert change is not None and change.events[0].key == "watched/7"
-        for watch in open_:
-            watch.close()
-        open_ = [d.watch() for _ in range(number)]
-        began = time.process_time()
-        d["seen by all"] = VALUE
-        assert all(watch.next(timeout=10) is not None for watch in open_)
-        of_all = (time.process_time() - began) / number
-        for watch in open_:
-            watch.close()
-    return [f"{number:,}", _micro(alone), _micro(of_one_key), _micro(of_all), f"{each / 1024:.1f} KiB"]
-
-
-def _write_time(d: ReplicatedDict[str, bytes], writes: int) -> float:
-    """Return the CPU time of a write, including that for watches. It is the best of ten series, because other processes
-    use the processor, too."""
-    took = []
-    for _ in range(10):
-        began = time.process_time()
-        for n in range(writes // 10):
-            d[f"written/{n}"] = VALUE
-        took.append((time.process_time() - began) / (writes // 10))
-    return min(took)
-
-
-def _micro(seconds: float) -> str:
-    return f"{seconds * 1e6:,.0f} µs"
-
-
-def _resident() -> int:
-    """Return the memory that this process uses, in bytes."""
-    pages = Path("/proc/self/statm").read_text().split()[1]
-    return int(pages) * os.sysconf("SC_PAGE_SIZE")
-
-
-def keys(number: int) -> list[object]:
-    """Return a row of the table for keys. A node has keys like `key/0000007`, with values of 100 bytes."""
-    with tempfile.TemporaryDirectory() as directory:
-        path = Path(directory) / "d"
-        with ReplicatedDict[str, bytes](path, timeout=600) as d:
-            d.update((f"key/{n:07}", VALUE) for n in range(number))
-            backup = d.backup(Path(directory) / "backup")
-        script = (
-            "import sys; from tools.scale import _resident; from replidict import ReplicatedDict; "
-            "before = _resident(); d = ReplicatedDict(sys.argv[1]); d.wait_ready(600); "
-            "print(_resident() - before); d.close()"
-        )
-        answer = subprocess.run([sys.executable, "-c", script, path], check=True, capture_output=True, text=True)
-        memory = int(answer.stdout)
-        size = backup.path.stat().st_size
-    return [f"{number:,}", f"{memory / 2**20:,.0f} MiB", f"{memory / number:.0f} bytes",
-            f"{size / 2**20:,.0f} MiB", f"{size / number:.0f} bytes"]  # fmt: skip
-
+DISTANCES = ((3, 0.02), (3, 0.08), (5, 0.08), (3, 0.2), (7, 0.2))
+"""The number of voters, and the round trip between any two of them in seconds."""
 
 ROWS: dict[str, tuple[str, Callable[[], Iterator[list[object]]]]] = {
-    "area": (
-        "Voters; Round trip; heartbeat, election_timeout; Write on the leader; Write on a follower; "
-        "Linearizable read on the leader; On a follower; Elections in 5 minutes; Leader killed: median, longest; "
-        "Power cut: median, longest",
-        lambda: (area(voters, trip) for voters, trip in ((3, 0.02), (3, 0.08), (5, 0.08), (3, 0.2), (7, 0.2))),
+    "latency": (
+        "Voters; Round trip; Write, leader; Write, follower; Read, leader; Read, follower",
+        lambda: starmap(latency, DISTANCES),
     ),
-    "readers": (
-        "Replicas; Write latency; Messages per write; Leader CPU per write; Idle CPU; Lag after a second",
-        lambda: map(readers, (0, 10, 100)),
+    "failover": (
+        "Voters; Round trip; Leader killed; Power cut; Needless elections",
+        lambda: starmap(failover, DISTANCES),
     ),
-    "watches": (
-        "Watches; Write, no watches; Write, watches on other keys; Cost per matching watch; Memory per watch",
-        lambda: map(watches, (100, 10_000)),
-    ),
-    "keys": (
-        "Keys; Memory after a restart; Per key; Snapshot size; Per key",
-        lambda: map(keys, (100_000, 1_000_000)),
-    ),
-}  # fmt: skip
+    "readers": ("Replicas; Write latency; Messages per write; Replicas left behind", lambda: map(readers, (0, 10, 20))),
+}
 """The tables by name: their column titles and their rows."""
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.scale", description=__doc__)
-    parser.add_argument("row", nargs="*", choices=[*ROWS, []], help="which tables; all by default")
+    parser.add_argument("table", nargs="*", choices=[*ROWS, []], help="which tables; all by default")
     logging.getLogger("replidict").setLevel(logging.CRITICAL)
-    for name in parser.parse_args(arguments).row or ROWS:
+    for name in parser.parse_args(arguments).table or ROWS:
         table(ROWS[name][0], ROWS[name][1]())
         print()
     return 0

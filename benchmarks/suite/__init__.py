@@ -1,4 +1,4 @@
-"""The benchmarks, in the order in which they run. Each module measures one thing."""
+"""The benchmarks, in the order in which they run: the most important first. Each module measures one thing."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from importlib import import_module
 from benchmarks.suite.benchmark import Benchmark
 
 NAMES = (
-    "floors writes futures aio share connect watch locks transactions prefixes anatomy values reads bulk failover "
-    "restart catchup snapshot join large shrink idle durability modes busy flask five"
+    "writes reads failover busy flask connect restart snapshot catchup large share transactions futures aio locks "
+    "watch prefixes values bulk anatomy durability modes idle floors absence join shrink five"
 )
 BENCHMARKS: tuple[Benchmark, ...] = tuple(import_module(f"benchmarks.suite.{name}").BENCHMARK for name in NAMES.split())

@@ -21,5 +21,6 @@ class Benchmark:
     against: tuple[str, ...] = ()
     """... between replidict and these systems."""
     repeated: bool = True
-    """Whether `--runs` applies. It does not if one round repeats its measurement often enough."""
+    """Whether `--runs` applies. It does not if one round takes many minutes."""
     by_default: bool = True
+    """Whether it runs if no benchmark is named. Those that do are published in docs/benchmarks.md."""

@@ -10,14 +10,13 @@ from benchmarks.suite.benchmark import Benchmark
 def measure(settings: Settings) -> Measured:
     keys = settings.pick(200_000, 5_000)
     for system in settings.with_peers("etcd", "stock"):
-        # etcd and stock take about ten times as long for an entry, so they get fewer entries.
+        # etcd and stock get fewer entries, to save time.
         count = keys if system == "replidict" else keys // 5
-        for piece in settings.pick((1_000, 10_000), (1_000,)):
-            for threads in settings.pick((1, 4), (1,)):
-                with settings.cluster(system) as cluster:
-                    found = cluster.at("leader").call("load", keys=count, piece=piece, threads=threads)
-                figures = {"entries per s": found["entries per s"]}
-                yield Row(system, {"entries in one update": piece, "threads": threads}, figures)
+        for piece, threads in settings.pick(((1_000, 1), (10_000, 4)), ((1_000, 1),)):
+            with settings.cluster(system) as cluster:
+                found = cluster.at("leader").call("load", keys=count, piece=piece, threads=threads)
+            figures = {"entries per s": found["entries per s"]}
+            yield Row(system, {"entries in one update": piece, "threads": threads}, figures)
     yield Note("entries of a 12-character key and 10 bytes; etcd's update is one transaction, PySyncObj's one command")
 
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from itertools import product
 
 from benchmarks.processes import Child
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Row
 from benchmarks.settings import Measured, Settings, latency
 from benchmarks.suite.benchmark import Benchmark
 
@@ -25,6 +25,10 @@ WARM_UP = 0.5
 SERVER_TIME = 0.0001
 """How long the echo server takes to answer, in seconds. If it answered at once on the client's own core, the client
 would often not block at all."""
+
+DURATIONS = {(1, 5): 2.6, (1, None): 0.6, (4, 5): 5.0, (4, None): 1.5}
+"""How long each kind of call is timed, in seconds, by computing threads and calls per second. The times scatter more
+beside several threads, so those cases get more samples."""
 
 
 @contextmanager
@@ -65,14 +69,12 @@ def computing(client: Child, threads: int) -> Iterator[None]:
 
 def own_calls(settings: Settings, port: int, share: bool) -> Measured:
     """The busy program's own calls. Priorities keep the leader in place, or it would hand over."""
-    seconds = settings.pick(3.0, 0.2)
     with settings.cluster(share=share, pinned=True) as cluster:
         for place, threads in product(settings.pick(("leader", "follower"), ("leader",)), settings.pick((1, 4), (1,))):
             client = cluster.at(place)
             with computing(client, threads):
                 for rate in settings.pick((5, None), (None,)):
-                    # The times scatter more beside several threads, so take more samples.
-                    pace = {"per_second": rate, "seconds": seconds * (2 if threads > 1 else 1)}
+                    pace = {"per_second": rate, "seconds": settings.pick(DURATIONS[threads, rate], 0.2)}
                     trip = client.call("round_trips", port=port, **pace)["p50 ms"]
                     write, read = (client.call("paced", kind=kind, **pace) for kind in ("write", "read"))
                     case: dict[str, str | int] = {"at": place, "computing threads": threads}
@@ -88,11 +90,11 @@ def own_calls(settings: Settings, port: int, share: bool) -> Measured:
 def cost(settings: Settings) -> Measured:
     """How much of their throughput the computing threads lose to 100 writes a second, in alternating turns."""
     with settings.cluster(pinned=True) as cluster:
-        client, seconds = cluster.at("leader"), settings.pick(1.5, 0.2)
+        client, seconds = cluster.at("leader"), settings.pick(1.0, 0.2)
         for threads in settings.pick((1, 4), (1,)):
             quiet = writing = writes = 0.0
             with computing(client, threads):
-                for _ in range(turns := settings.pick(4, 1)):
+                for _ in range(turns := settings.pick(3, 1)):
                     quiet += client.call("loops_per_second", seconds=seconds, undisturbed=True)
                     paced = client.submit("paced", kind="write", per_second=100, seconds=seconds)
                     writing += client.call("loops_per_second", seconds=seconds)
@@ -105,7 +107,7 @@ def other_members(settings: Settings) -> Measured:
     """Writes on an idle follower, before the leader's program gets busy and ten seconds afterwards."""
     for threads in settings.pick((1, 4), (1,)):
         with settings.cluster() as cluster:
-            leader, follower, seconds = cluster.leader(), cluster.at("follower"), settings.pick(3.0, 0.2)
+            leader, follower, seconds = cluster.leader(), cluster.at("follower"), settings.pick(1.0, 0.2)
             before = latency(follower.call("writes", threads=1, seconds=seconds))["p50 ms"]
             with computing(leader.client, threads):
                 follower.call("paced", kind="write", per_second=5, seconds=settings.pick(10.0 - WARM_UP, 0.2))
@@ -113,7 +115,8 @@ def other_members(settings: Settings) -> Measured:
                 moved = cluster.leader() is not leader
         figures = {"before ms": before, "after 10 s ms": after, "after / before": after / before}
         yield Row("replidict", {"threads computing on the leader": threads}, figures)
-        yield Note(f"beside {threads} computing threads, the leader {'handed over' if moved else 'stayed'}")
+        if not moved:
+            yield Caveat(f"beside {threads} computing threads, the leader did not hand over")
 
 
 def measure(settings: Settings) -> Measured:

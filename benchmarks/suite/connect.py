@@ -35,7 +35,7 @@ def connected(address: str, **more: Any) -> Iterator[Child]:
 
 
 def writes(settings: Settings, name: str, client: Child, place: str) -> Measured:
-    seconds = settings.pick(1.0, 0.1)
+    seconds = settings.pick(0.7, 0.1)
     client.call("writes", threads=1, seconds=seconds / 4)  # warm up
     for threads in (1, 16):
         found = client.call("writes", threads=threads, seconds=seconds)
@@ -68,7 +68,7 @@ def crowded(settings: Settings, cluster: Cluster) -> Measured:
             for each in processes:
                 each.call("connect_more", addresses=addresses, total=count // PROCESSES)
             before = cluster.cpu_seconds()
-            found = leader.call("writes", threads=1, seconds=settings.pick(2.0, 0.2))
+            found = leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.2))
             figures = latency(found)
             if found["count"]:
                 figures["CPU us"] = (cluster.cpu_seconds() - before) / found["count"] * 1e6
@@ -82,12 +82,11 @@ def connecting(settings: Settings, cluster: Cluster) -> Measured:
         cluster.at("leader").call("load", keys=keys, piece=min(keys, 10_000))
         for member in cluster.members:
             member.client.call("barrier")
-        for _ in range(settings.pick(2, 1)):
-            with connected(address_of(cluster.at("follower")), first_key="key-00000000") as client:
-                assert client.greeting.result()["found"]
-                seconds = client.call("status")["opened_in"]
-            case = f"connect, {keys:,} keys"
-            yield Row(CONNECTED, {"case": case, "at": "follower", "threads": ANY}, {"connect s": seconds})
+        with connected(address_of(cluster.at("follower")), first_key="key-00000000") as client:
+            assert client.greeting.result()["found"]
+            seconds = client.call("status")["opened_in"]
+        case = f"connect, {keys:,} keys"
+        yield Row(CONNECTED, {"case": case, "at": "follower", "threads": ANY}, {"connect s": seconds})
 
 
 def measure(settings: Settings) -> Measured:

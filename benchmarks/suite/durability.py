@@ -8,19 +8,17 @@ from benchmarks.suite.benchmark import Benchmark
 
 
 def measure(settings: Settings) -> Measured:
-    for nodes in (1, 3):
-        systems = [("replidict, fsync", "replidict", "fsync"), ("replidict, process", "replidict", "process")]
-        if nodes == 3 and "stock" in settings.with_peers("stock"):
-            systems.append(("stock", "stock", ""))
-        for name, system, durability in systems:
-            config = {"options": {"durability": durability}} if durability else {}
-            with settings.cluster(system, nodes, **config) as cluster:
-                client = cluster.at("leader")
-                client.call("writes", threads=1, seconds=0.2)
-                for threads in (1, 64):
-                    found = client.call("writes", threads=threads, seconds=settings.pick(1.0, 0.2))
-                    yield Row(name, {"nodes": nodes, "threads": threads}, latency(found))
-                    yield from complaints(name, found)
+    systems = [("replidict, fsync", "replidict", "fsync"), ("replidict, process", "replidict", "process")]
+    if "stock" in settings.with_peers("stock"):
+        systems.append(("stock", "stock", ""))
+    for name, system, durability in systems:
+        config = {"options": {"durability": durability}} if durability else {}
+        with settings.cluster(system, 3, **config) as cluster:
+            client = cluster.at("leader")
+            for threads in (1, 64):
+                found = client.call("writes", threads=threads, seconds=settings.pick(1.0, 0.2))
+                yield Row(name, {"nodes": 3, "threads": threads}, latency(found))
+                yield from complaints(name, found)
 
 
 BENCHMARK = Benchmark(

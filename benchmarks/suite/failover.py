@@ -10,7 +10,7 @@ import time
 from time import perf_counter
 
 from benchmarks.processes import Failed, wait_until
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Note, Row
 from benchmarks.settings import Measured, Settings
 from benchmarks.suite.benchmark import Benchmark
 from benchmarks.systems import Cluster, Member
@@ -60,19 +60,19 @@ def one_pause(cluster: Cluster) -> bool:
 
 
 def measure(settings: Settings) -> Measured:
-    pauses = settings.pick(20, 1)
+    pauses = settings.pick(5, 1)
     with settings.cluster() as cluster:
         elections = [one_pause(cluster) for _ in range(pauses)]
     yield Row("replidict", {"the leader is": "stopped"}, {"pauses": float(pauses), "elections": float(sum(elections))})
     for system in settings.with_peers("etcd", "stock", quick=("etcd",)):
-        kills = settings.pick(20 if system == "replidict" else 10, 1)
+        kills = settings.pick(7 if system == "replidict" else 3, 1)
         times: list[float] = []
         with settings.cluster(system) as cluster:
             for _ in range(kills):
                 try:
                     times.append(one_kill(cluster))
                 except Failed as error:
-                    yield Note(f"{system}: given up after {len(times)} kills: {error}")
+                    yield Caveat(f"{system}: given up after {len(times)} kills: {error}")
                     break
         if times:
             figures = {"median s": statistics.median(times), "worst s": max(times), "best s": min(times)}
@@ -89,5 +89,4 @@ BENCHMARK = Benchmark(
     measure,
     compare=("median s", "worst s"),
     against=("etcd", "stock"),
-    repeated=False,
 )

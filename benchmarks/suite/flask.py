@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from benchmarks.measure import run_threads
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 
@@ -46,18 +46,18 @@ def variants(settings: Settings) -> Iterator[tuple[str, str, dict[str, Any]]]:
 
 def measure(settings: Settings) -> Measured:
     if not (find_spec("flask") and find_spec("waitress")):
-        yield Note("left out: Flask and Waitress are not installed (pip install --group bench)")
+        yield Caveat("left out: Flask and Waitress are not installed (pip install --group bench)")
         return
     for name, system, config in variants(settings):
         with settings.cluster(system, **config) as cluster:
             application = cluster.at("leader")
             port = application.call("serve_flask")
-            warm_up = settings.pick(5.0, 0.1)  # at first, long enough for a busy leader to hand over
-            for clients in settings.pick((2, 8), (2,)):
+            warm_up = settings.pick(1.0 if system == "etcd" else 5.0, 0.1)  # a busy leader needs time to hand over
+            for clients in settings.pick((8,) if "options" in config else (2, 8), (2,)):
                 load(port, clients, warm_up)
-                warm_up = settings.pick(1.0, 0.1)
+                warm_up = settings.pick(0.5, 0.1)
                 application.call("flask_writes")
-                found = load(port, clients, settings.pick(6.0, 0.3))
+                found = load(port, clients, settings.pick(3.0, 0.3))
                 writes = application.call("flask_writes")
                 figures = {
                     f"request {figure}": value for figure, value in latency(found).items() if "max" not in figure

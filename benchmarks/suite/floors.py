@@ -22,4 +22,4 @@ def measure(settings: Settings) -> Measured:
     yield Row("clock", {"what": "the measuring loop itself"}, floor.clock(seconds / 5))
 
 
-BENCHMARK = Benchmark("floor", "The floor: disk, SQLite and loopback of this machine", measure)
+BENCHMARK = Benchmark("floor", "The floor: disk, SQLite and loopback of this machine", measure, by_default=False)

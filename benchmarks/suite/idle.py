@@ -17,12 +17,12 @@ def measure(settings: Settings) -> Measured:
     if sys.platform != "linux":
         yield Note("needs /proc: Linux only")
         return
-    seconds = settings.pick(30.0, 1.0)
+    seconds = settings.pick(10.0, 1.0)
     with ExitStack() as stack:
         # Measure all clusters at the same time: they are idle, so they don't disturb each other.
         systems = settings.with_peers("etcd", "stock")
         clusters = [stack.enter_context(settings.cluster(system)) for system in systems]
-        time.sleep(settings.pick(3.0, 0.3))
+        time.sleep(settings.pick(1.0, 0.3))
         nodes = {cluster.system: [member.node_pid for member in cluster.members] for cluster in clusters}
         before = {pid: cpu_seconds(pid) for pids in nodes.values() for pid in pids}
         start = time.perf_counter()

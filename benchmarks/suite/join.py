@@ -55,4 +55,5 @@ BENCHMARK = Benchmark(
     measure,
     compare=("p50 ms", "p99 ms"),
     against=("three nodes",),
+    by_default=False,
 )

@@ -23,11 +23,11 @@ def measure(settings: Settings) -> Measured:
     for system in settings.with_peers("etcd", quick=("etcd",)):
         with settings.cluster(system) as cluster:
             leader = cluster.at("leader")
-            leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.1))
-            write = latency(leader.call("writes", threads=1, seconds=settings.pick(3.0, 0.3)))
+            leader.call("writes", threads=1, seconds=settings.pick(0.2, 0.1))
+            write = latency(leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3)))
             yield Row(system, {"what": "a write, by the leader", "waiters": 0}, write)
             clients = [leader, *(member.client for member in cluster.followers())][:2]
-            rounds = settings.pick(500, 20)
+            rounds = settings.pick(100, 20)
             holding = [client.submit("hand_overs", rounds=rounds, hold=0.01) for client in clients]
             took = between(each.result(240) for each in holding)
             found = summary(took, sum(took))

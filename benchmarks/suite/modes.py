@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 
@@ -34,21 +34,15 @@ def measure(settings: Settings) -> Measured:
         if find_spec("trustme") is not None:
             modes["replidict, tls"] = {"tls": certificate(Path(directory))}
         else:
-            yield Note("tls is left out: trustme is not installed (pip install --group bench)")
+            yield Caveat("tls is left out: trustme is not installed (pip install --group bench)")
         for name, config in modes.items():
             with settings.cluster(**config) as cluster:
                 client = cluster.at("leader")
                 client.call("writes", threads=1, seconds=0.2)
-                for size in settings.pick(("100 B", "64 KiB"), ("100 B",)):
-                    for threads in settings.pick((1, 64), (1,)):
-                        found = client.call(
-                            "writes",
-                            threads=threads,
-                            seconds=settings.pick(1.0, 0.2),
-                            value_bytes=100 if size == "100 B" else 64 * 1024,
-                        )
-                        yield Row(name, {"operation": f"write {size}", "threads": threads}, latency(found))
-                        yield from complaints(name, found)
+                for threads in settings.pick((1, 64), (1,)):
+                    found = client.call("writes", threads=threads, seconds=settings.pick(1.0, 0.2))
+                    yield Row(name, {"operation": "write 100 B", "threads": threads}, latency(found))
+                    yield from complaints(name, found)
                 client.call("barrier")
                 found = client.call("reads", threads=1, seconds=settings.pick(0.5, 0.2), kind="linearizable")
                 yield Row(name, {"operation": "linearizable get", "threads": 1}, latency(found))

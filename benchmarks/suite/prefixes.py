@@ -13,7 +13,7 @@ from benchmarks.suite.benchmark import Benchmark
 def beside_set(settings: Settings, leader: Child, what: str, job: str, threads: int, **arguments: int) -> Measured:
     """Time a job and `set` in turn, so that both meet the same noise."""
     seconds = settings.pick(0.5, 0.1)
-    for _ in range(settings.pick(7, 1)):
+    for _ in range(settings.pick(3, 1)):
         plain = leader.call("writes", threads=threads, seconds=seconds)
         found = leader.call(job, threads=threads, seconds=seconds, **arguments)
         yield Row("replidict", {"what": what, "threads": threads}, latency(found) | {
@@ -40,7 +40,7 @@ def waiting(settings: Settings) -> Measured:
     with settings.cluster() as quiet, settings.cluster() as crowded:
         leaders = quiet.at("leader"), crowded.at("leader")
         leaders[1].call("waiting_workers", count=count)
-        for _ in range(settings.pick(7, 1)):
+        for _ in range(settings.pick(3, 1)):
             plain, found = (leader.call("writes", threads=1, seconds=seconds) for leader in leaders)
             figures = latency(found) | {"p50 / set": found["p50 ms"] / plain["p50 ms"]}
             yield Row("replidict", {"what": f"set while {count:,} workers wait", "threads": 1}, figures)
@@ -51,15 +51,14 @@ def clearing(settings: Settings) -> Measured:
     with settings.cluster() as cluster:
         leader = cluster.at("leader")
         leader.call("load", keys=keys, piece=1_000)
-        for _ in range(settings.pick(5, 1)):
-            leader.call("load", keys=keys, piece=1_000, first=10_000_000)
-            leader.call("writes", threads=1, seconds=settings.pick(0.5, 0.1))
-            writes = leader.submit("writes", threads=1, seconds=settings.pick(1.5, 0.2))
-            time.sleep(0.1)
-            start = time.perf_counter()
-            leader.call("clear", prefix="key-1")
-            figures = {"clear ms": (time.perf_counter() - start) * 1e3, "longest write ms": writes.result(60)["max ms"]}
-            yield Row("replidict", {"keys cleared": keys, "keys left": keys}, figures)
+        leader.call("load", keys=keys, piece=1_000, first=10_000_000)
+        leader.call("writes", threads=1, seconds=settings.pick(0.5, 0.1))
+        writes = leader.submit("writes", threads=1, seconds=settings.pick(1.0, 0.2))
+        time.sleep(0.1)
+        start = time.perf_counter()
+        leader.call("clear", prefix="key-1")
+        figures = {"clear ms": (time.perf_counter() - start) * 1e3, "longest write ms": writes.result(60)["max ms"]}
+        yield Row("replidict", {"keys cleared": keys, "keys left": keys}, figures)
 
 
 BENCHMARK = Benchmark("prefixes", "Queues, streams and clear() of a sub-dict, on the leader of three nodes", measure)

@@ -49,7 +49,7 @@ def reads(client: Child) -> dict[str, float]:
 
 def used(settings: Settings, cluster: Cluster) -> Measured:
     """Measure reads and writes in the process that runs the node, and in one that is attached to it."""
-    rounds, seconds = settings.pick(5, 1), settings.pick(0.5, 0.1)
+    rounds, seconds = settings.pick(2, 1), settings.pick(0.5, 0.1)
     cluster.at("leader").call("fill")
     for place in ("leader", "follower"):
         member = cluster.leader() if place == "leader" else cluster.followers()[0]
@@ -97,7 +97,7 @@ def kills(settings: Settings, count: int) -> Measured:
 def measure(settings: Settings) -> Measured:
     with settings.cluster(lets_attach=True) as cluster:
         yield from used(settings, cluster)
-    yield from kills(settings, settings.pick(20, 1))
+    yield from kills(settings, settings.pick(5, 1))
     yield Note(f"{OWN}: not shared; the attached process is attached to it, as to `replidict serve`")
     yield Note("killed: from SIGKILL until each of two processes has written, to a single node")
 
@@ -108,5 +108,4 @@ BENCHMARK = Benchmark(
     measure,
     compare=("read us", "p50 ms", "per s"),
     against=(OWN,),
-    repeated=False,
 )

@@ -46,4 +46,4 @@ def shrinking_after(settings: Settings, deletion: str) -> Measured:
         yield Row("replidict", {"deleted by": deletion, "content MiB": kept * VALUE_BYTES >> 20}, figures)
 
 
-BENCHMARK = Benchmark("shrink", "Giving space back, one node", measure, repeated=False)
+BENCHMARK = Benchmark("shrink", "Giving space back, one node", measure, repeated=False, by_default=False)

@@ -1,5 +1,4 @@
-"""Transactions of two keys, compared with writes of one key, with few and with many conflicts; and increments of one
-number."""
+"""Transactions of two keys with few and with many conflicts, and increments of one number."""
 
 from __future__ import annotations
 
@@ -13,15 +12,12 @@ CASES = ((1, ((1000, ALL),)), (64, ((8, ALL), (1000, ALL), (1000, OWN), (100_000
 
 
 def measure(settings: Settings) -> Measured:
-    seconds = settings.pick(5.0, 0.3)
+    seconds = settings.pick(1.5, 0.3)
     for system in settings.with_peers("etcd", quick=("etcd",)):
         with settings.cluster(system) as cluster:
             client = cluster.at("leader")
             client.call("writes", threads=1, seconds=seconds / 4)
             for threads, draws in CASES:
-                found = client.call("writes", threads=threads, seconds=seconds, value_bytes=10)
-                yield Row(system, {"what": "set", "threads": threads, "keys": 1000}, latency(found))
-                yield from complaints(f"{system}, set, {threads} threads", found)
                 for keys, used in draws:
                     client.call("clear_numbers", keys=keys)
                     apart = used is OWN

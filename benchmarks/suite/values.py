@@ -6,7 +6,7 @@ from benchmarks.results import Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 
-SIZES = {"100 B": 100, "1 KiB": 1024, "64 KiB": 64 * 1024, "1 MiB": 1024 * 1024}
+SIZES = {"1 KiB": 1024, "64 KiB": 64 * 1024, "1 MiB": 1024 * 1024}
 
 
 def measure(settings: Settings) -> Measured:
@@ -21,6 +21,8 @@ def measure(settings: Settings) -> Measured:
                     figures = {**latency(found), "payload MiB/s": found["per s"] * size / 1024**2}
                     yield Row(system, {"value": name, "threads": threads}, figures)
                     yield from complaints(f"{system}, {name}", found)
+                    if not found["count"]:
+                        break  # more threads would only wait for the same timeout
 
 
 BENCHMARK = Benchmark(

@@ -7,7 +7,7 @@ from benchmarks.results import ANY, Note, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
 
-WATCHERS = (0, 1, 100, 10_000)
+WATCHERS = (0, 10_000)
 KEYS = 10_000
 MiB = 2**20
 
@@ -18,15 +18,15 @@ def measure(settings: Settings) -> Measured:
             leader, follower = cluster.at("leader"), cluster.at("follower")
             told = follower.submit("told")
             follower.call("following")
-            leader.call("stamp", seconds=settings.pick(5.0, 0.3))
+            leader.call("stamp", seconds=settings.pick(1.5, 0.3))
             case: dict[str, str | int] = {"what": "set on the leader to event on a follower", "watchers": 1}
             yield Row(system, case, latency(told.result(60)))
     with settings.cluster() as cluster:
         leader = cluster.at("leader")
-        leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.1))
+        leader.call("writes", threads=1, seconds=settings.pick(0.3, 0.1))
         for count in WATCHERS:
             leader.call("watchers", count=count)
-            found = leader.call("writes", threads=1, seconds=settings.pick(3.0, 0.3))
+            found = leader.call("writes", threads=1, seconds=settings.pick(1.0, 0.3))
             yield Row("replidict", {"what": "a write, watchers of other keys", "watchers": count}, latency(found))
             yield from complaints(f"replidict, {count} watchers", found)
         leader.call("watchers", count=0)

@@ -23,7 +23,7 @@ def by_threads(settings: Settings, cluster: Cluster, name: str, nodes: int) -> M
     for place in ("leader", "follower") if nodes > 1 and name != "raft" else ("leader",):
         client = cluster.at(place)
         client.call("writes", threads=1, seconds=seconds / 4)  # warm up
-        for threads in settings.pick((1, 4, 16, 64), (1, 16)):
+        for threads in settings.pick((1, 16, 64), (1, 16)):
             before = cluster.cpu_seconds()
             found = client.call("writes", threads=threads, seconds=seconds)
             figures = latency(found)

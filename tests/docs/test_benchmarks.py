@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from itertools import pairwise
@@ -10,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import etcd, etcd_wire, hashicorp
+from benchmarks import etcd, etcd_wire, hashicorp, page
+from benchmarks.__main__ import main
 from benchmarks.measure import percentile, run_threads
-from benchmarks.report import for_a_page, markdown, plain
-from benchmarks.results import ANY, Result, Row, medians
+from benchmarks.report import plain
+from benchmarks.results import ANY, Result, Row, load, medians
+from benchmarks.suite import BENCHMARKS
 from benchmarks.suite.locks import between
 from benchmarks.systems import cluster
 
@@ -33,19 +36,20 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
     assert done.returncode == 0, done.stdout + done.stderr
     assert list(files.iterdir()) == []
     found = json.loads((tmp_path / "out.json").read_text())
-    assert found["quick"] and found["runs"] == 1 and found["cpus"] >= 1
-    assert found["versions"].keys() >= {"python", "sqlite", "replidict", "pysyncobj"}
-    assert found["left out"] == [f"{peer} is left out, as asked" for peer in ("etcd", "raft", "diskcache")]
-    assert list(found["benchmarks"]) == ["floor", "writes", "anatomy", "reads"]
-    for benchmark in found["benchmarks"].values():
+    assert list(found) == ["writes", "reads", "anatomy", "floor"]
+    for benchmark in found.values():
+        about = benchmark["about"]
+        assert about["quick"] and about["runs"] == 1 and about["cpus"] >= 1
+        assert about["versions"].keys() >= {"python", "sqlite", "replidict", "pysyncobj"}
+        assert about["left out"] == [f"{peer} is left out, as asked" for peer in ("etcd", "raft", "diskcache")]
         assert benchmark["failed"] is None
-        assert not any("calls failed" in note for note in benchmark["notes"])
+        assert benchmark["caveats"] == []
         for row in benchmark["rows"]:
             timed = {name: figure for name, figure in row["figures"].items() if name != "CPU us"}  # in steps of 10 ms
-            assert all(figure > 0 for figure in timed.values()), row
+            assert all(figure > 0 for [figure] in timed.values()), row
             assert {"p50 ms", "p50 us"} & row["figures"].keys()
 
-    writes = found["benchmarks"]["writes"]["rows"]
+    writes = found["writes"]["rows"]
     cases = {(row["system"], *row["case"].values()) for row in writes}
     places = [(1, "alone"), (3, "leader"), (3, "follower")]
     assert cases == {
@@ -54,16 +58,16 @@ def test_a_quick_run_yields_positive_figures_for_every_case(tmp_path: Path) -> N
         *(("replidict", *place, threads) for place in places for threads in (1, 16)),
         *(("stock", *place, threads) for place in places[1:] for threads in (1, 16)),
     }
-    case = {"nodes": 3, "at": "leader", "threads": 1}
-    on_leader = next(row for row in writes if row["system"] == "replidict" and row["case"] == case)
-    assert on_leader["ratios"].keys() == {
+    head = next(line for line in done.stdout.splitlines() if "p50 ms / stock" in line)
+    assert {column for column in re.split(r"  +", head) if " / " in column} == {
         *("p50 ms / SQLite commit", "p50 ms / stock", "per s / stock", "CPU us / stock"),
         *(f"{figure} / replicated, nothing else" for figure in ("p50 ms", "per s", "CPU us")),
     }
-    kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["benchmarks"]["reads"]["rows"]}
+    kinds = {(row["case"]["read"], row["case"]["at"]) for row in found["reads"]["rows"]}
     assert kinds == {(kind, place) for kind in ("local", "linearizable") for place in ("leader", "follower")}
-    page = (tmp_path / "out.md").read_text()
-    assert "| at | threads | replicated, nothing else | replidict | stock |" in page and "| follower | 16 |  | " in page
+    text = (tmp_path / "out.md").read_text()
+    assert re.search(r"\| 16 threads on a follower \| [\d,.]+/s \| n/a \| n/a \| [\d,.]+/s \|", text)
+    assert "`python -m benchmarks writes --quick`, one round" in text and "Not measured yet" in text
     assert "writes: " in done.stdout
 
 
@@ -164,38 +168,54 @@ def test_medians_and_ratios() -> None:
     assert "0.500x" in plain(result)
 
 
-def test_a_page_has_systems_side_by_side() -> None:
-    """Systems that ran the same cases are columns of one table. Figures that need their names have a column each."""
+def test_a_run_replaces_only_its_own_results(tmp_path: Path) -> None:
+    """Running one benchmark keeps the saved figures of the others."""
+    file = tmp_path / "results.json"
+    file.write_text(page.RESULTS.read_text())
+    command = [sys.executable, "-m", "benchmarks", "--quick", "anatomy", "--json", str(file), "--without", "raft"]
+    subprocess.run(command, cwd=ROOT, capture_output=True, timeout=120, check=True)
+    before, after = load(page.RESULTS), load(file)
+    assert [name for name in before if after[name] != before[name]] == ["anatomy"]
 
-    def rows(figures: dict[str, float]) -> list[Row]:
-        return [Row(system, {"nodes": 3, "threads": n}, figures) for system in ("replidict", "etcd") for n in (1, 64)]
 
-    result = Result("name", "title", (), ())
-    assert for_a_page(result, rows({"p50 ms": 1.25, "p99 ms": 2.5, "max ms": 9.0, "per s": 1234.0})) == [
-        [
-            ["threads", "replidict", "etcd"],
-            ["1", "1.25 (2.50), 1,234/s", "1.25 (2.50), 1,234/s"],
-            ["64", "1.25 (2.50), 1,234/s", "1.25 (2.50), 1,234/s"],
-        ]
+def test_quick_runs_are_not_published(capsys: pytest.CaptureFixture[str]) -> None:
+    """The figures of a quick run mean little, so they can't replace the published ones."""
+    with pytest.raises(SystemExit):
+        main(["--publish", "--quick"])
+    assert "can't be combined with --quick" in capsys.readouterr().err
+
+
+def test_the_page_shows_the_saved_results() -> None:
+    """docs/benchmarks.md has every table once, with the saved figures, and covers the benchmarks of a default run."""
+    text, saved = page.PAGE.read_text(), load(page.RESULTS)
+    assert page.render(text, saved) == text, "run python -m benchmarks --publish --render"
+    assert sorted(re.findall(r"<!-- table: (\S+) -->", text)) == sorted([*page.TABLES, "machine"])
+    published = {each.name for each in BENCHMARKS if each.by_default}
+    assert {layout["benchmark"] for layout in page.TABLES.values()} == published <= saved.keys()
+
+
+def test_a_cell_combines_the_rounds() -> None:
+    """A cell has the median of the rounds with two digits, unless it asks for their maximum."""
+    rows = [
+        {"system": "replidict", "case": {"threads": 1}, "figures": {"p50": [9.0, 0.8234, 0.5], "p99": [15239.0]}},
+        {"system": "etcd", "case": {"threads": 1}, "figures": {"p50": [1.004]}},
     ]
-    [[head, *_]] = for_a_page(result, [Row(name, {}, {"median s": n, "worst s": n}) for n, name in enumerate("ab")])
-    assert head == ["system", "median s", "worst s"]
+
+    def cell(**selector: object) -> str:
+        return page.cell({"rows": rows}, {"figure": "p50", **selector})
+
+    assert cell(system="replidict", unit=" ms", **{"in brackets": "p99"}) == "0.82 ms (15,000)"
+    assert cell(system="replidict", rounds="max") == "9"
+    assert cell(system="etcd") == "1.0"
+    assert cell(system="etcd", threads=64) == "n/a"
+    with pytest.raises(ValueError, match="matches 2 rows"):
+        cell(threads=1)
 
 
-def test_failed_benchmarks_are_in_the_report() -> None:
-    """A benchmark that failed is reported as failed, not left out."""
-    result = Result("name", "title", (), (), failed="Failed: why")
-    about = {
-        "versions": {},
-        "command": "python -m benchmarks",
-        "date": "2026-01-01T00:00:00",
-        "runs": 1,
-        "processor": "",
-        "cpus": 2,
-        "memory GiB": 1,
-        "system": "",
-        "file system": "",
-        "left out": [],
-    }
-    assert "FAILED: Failed: why" in plain(result)
-    assert "**Failed**: Failed: why" in markdown([result], about)
+def test_failures_are_in_the_report() -> None:
+    """A benchmark that failed is reported as failed, not left out. So are single calls that failed."""
+    about = {"versions": {"replidict": "1"}, "date": "2026-01-01T00:00:00", "runs": 1, "quick": False}
+    result = Result("idle", "title", caveats=["3 of the calls failed"], failed="Failed: why", about=about)
+    assert "FAILED: Failed: why" in plain(result) and "3 of the calls failed" in plain(result)
+    table = page.table(page.TABLES["idle"], {"idle": result.as_json()})
+    assert "**Failed**: `Failed: why`" in table and "3 of the calls failed" in table

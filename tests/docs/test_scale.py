@@ -27,7 +27,7 @@ def test_readers_keep_up() -> None:
         alone = median(times(world, world.settle(), 1))
     with far(3, readers=4) as world:
         assert median(times(world, world.settle(), 1)) < 1.5 * alone
-    *_, behind = readers(4, 1)
+    *_, behind = readers(4, 0.2)
     assert behind == 0
 
 

@@ -1,0 +1,99 @@
+"""Fills the tables of docs/benchmarks.md with saved results.
+
+The text of the page is written by hand. Whatever stands between `<!-- table: NAME -->` and `<!-- end -->` is replaced
+by the table that `tables.toml` defines under that name. The name `machine` stands for the hardware and the software.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from statistics import median
+from typing import Any
+
+from benchmarks.processes import ROOT
+from benchmarks.results import Saved
+
+PAGE = ROOT / "docs" / "benchmarks.md"
+PICTURE = ROOT / "docs" / "benchmarks.svg"
+RESULTS = ROOT / "benchmarks" / "results.json"
+TABLES: dict[str, dict[str, Any]] = tomllib.loads((ROOT / "benchmarks" / "tables.toml").read_text(encoding="utf-8"))
+
+MISSING = "n/a"
+COMBINE: dict[str, Any] = {"median": median, "max": max, "sum": sum}
+
+
+def number(value: float) -> str:
+    """Format a number with two significant digits. More would only show noise."""
+    rounded = float(f"{value:.2g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 10 or value == int(value) else f"{rounded:#.2g}"
+
+
+def cell(result: dict[str, Any], selector: dict[str, Any]) -> str:
+    """Format the figure that a selector picks; see `tables.toml`."""
+    case = dict(selector)
+    figure, second, unit = case.pop("figure"), case.pop("in brackets", None), case.pop("unit", "")
+    combine = COMBINE[case.pop("rounds", "median")]
+    found = [
+        row["figures"]
+        for row in result["rows"]
+        if figure in row["figures"] and case.items() <= {"system": row["system"], **row["case"]}.items()
+    ]
+    if len(found) > 1:
+        raise ValueError(f"{selector} matches {len(found)} rows")
+    if not found:
+        return MISSING
+    text = f"{number(combine(found[0][figure]))}{unit}"
+    return f"{text} ({number(combine(found[0][second]))})" if second else text
+
+
+def source(name: str, about: dict[str, Any]) -> str:
+    """Return the line below a table that says where its figures come from."""
+    rounds = "one round" if about["runs"] == 1 else f"{about['runs']} rounds"
+    command = f"python -m benchmarks {name}{' --quick' if about['quick'] else ''}"
+    return f"<small>`{command}`, {rounds}, replidict {about['versions']['replidict']}, {about['date'][:10]}</small>"
+
+
+def table(layout: dict[str, Any], saved: Saved) -> str:
+    """Return a table, its source, and anything that went wrong while it was measured."""
+    name = layout["benchmark"]
+    if name not in saved:
+        return f"Not measured yet. Run `python -m benchmarks {name}`."
+    result, columns = saved[name], layout["columns"]
+    lines = [f"| {' | '.join([layout['corner'], *columns])} |", f"|---|{'--:|' * len(columns)}"]
+    for label, row in layout["rows"].items():
+        cells = (cell(result, layout.get("all", {}) | row | column) for column in columns.values())
+        lines.append(f"| {' | '.join([label, *cells])} |")
+    lines += ["", source(name, result["about"])]
+    remarks = [f"Note: `{each}`" for each in result["caveats"]]
+    if result["failed"]:
+        remarks.append(f"**Failed**: `{result['failed']}`")
+    return "\n\n".join(["\n".join(lines), *remarks])
+
+
+def machine(saved: Saved) -> str:
+    """Describe the hardware and the software. If the benchmarks differ in them, say which ran where."""
+    groups: dict[str, list[str]] = {}
+    for name, result in saved.items():
+        about = result["about"]
+        versions = ", ".join(f"{program} {version}" for program, version in about["versions"].items())
+        lines = [
+            f"- Machine: {about['processor']}, {about['cpus']} CPUs, {about['memory GiB']} GiB of memory, "
+            f"{about['system']}, {about['file system']}",
+            f"- Software: {versions}",
+            *(f"- {each}" for each in about["left out"]),
+        ]
+        groups.setdefault("\n".join(lines), []).append(f"`{name}`")
+    if len(groups) == 1:
+        return next(iter(groups))
+    return "\n\n".join(f"For {', '.join(names)}:\n\n{text}" for text, names in groups.items())
+
+
+def render(page: str, saved: Saved) -> str:
+    """Return the page with all of its tables replaced."""
+
+    def replacement(found: re.Match[str]) -> str:
+        text = machine(saved) if found[1] == "machine" else table(TABLES[found[1]], saved)
+        return f"<!-- table: {found[1]} -->\n\n{text}\n\n<!-- end -->"
+
+    return re.sub(r"<!-- table: (\S+) -->.*?<!-- end -->", replacement, page, flags=re.DOTALL)
