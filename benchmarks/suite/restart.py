@@ -12,7 +12,7 @@ FIRST = "key-00000000"
 
 
 def measure(settings: Settings) -> Measured:
-    for keys in settings.pick((10_000, 100_000, 1_000_000), (2_000,)):
+    for keys in settings.pick((100_000, 1_000_000), (2_000,)):
         for system in settings.with_peers("etcd"):
             if system == "etcd" and keys > 100_000:
                 continue  # loading etcd would take longer than the rest of this benchmark

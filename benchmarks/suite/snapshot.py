@@ -12,14 +12,14 @@ RETAIN = 200
 
 def measure(settings: Settings) -> Measured:
     entries = settings.pick(10, 3) * RETAIN
-    for keys in settings.pick((10_000, 100_000, 1_000_000), (2_000,)):
+    for keys in settings.pick((100_000, 1_000_000), (2_000,)):
         with settings.cluster(options={"log_retain": RETAIN}) as cluster:
             cluster.at("leader").call("load", keys=keys, piece=1_000)
             figures, load = come_back(
                 cluster,
                 lambda clients: clients[0].call("advance", entries=entries, threads=4, seconds=20),
                 threads=1,
-                seconds=settings.pick(5.0, 0.5),
+                seconds=settings.pick(max(3.0, keys / 100_000), 0.5),
             )
         if not figures["snapshots"]:
             yield Note(f"with {keys:,} keys no snapshot was needed: the figures are of catching up from the log")

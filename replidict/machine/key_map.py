@@ -273,6 +273,17 @@ def _called(*functions: Callable[[], Any]) -> tuple[Any, ...]:
     return tuple(map(call, functions))
 
 
+def items_of(rows: Iterable[tuple[int, bytes, bytes, int]]) -> dict[Hashable, Item]:
+    """Build a map from rows of (position, key, value, revision). Raises `EncodingError` if a key can't be decoded."""
+    items: dict[Hashable, Item] = {}
+    for position, key, value, revision in rows:
+        try:
+            items[canonical_key(key)] = Item(key, value, revision, position)
+        except EncodingError as error:
+            raise EncodingError(f"{brief(key)}, in row {position}: {error}") from error
+    return items
+
+
 class KeyMap:
     """The map, its revision, and the changes since the last `take_changes`."""
 
@@ -387,13 +398,7 @@ class KeyMap:
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
-    def _load_keys(self, rows: Iterable[tuple[int, bytes, bytes, int]], revision: int, next_position: int) -> None:
-        items: dict[Hashable, Item] = {}
-        for position, key, value, written_by in rows:
-            try:
-                items[canonical_key(key)] = Item(key, value, written_by, position)
-            except EncodingError as error:
-                raise EncodingError(f"{brief(key)}, in row {position}: {error}") from error
+    def _load_keys(self, items: dict[Hashable, Item], revision: int, next_position: int) -> None:
         self.plain = not any(type(where) is tuple for where in items)
         self.settled = -1
         self._replace_items(items)

@@ -29,7 +29,7 @@ from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
 from replidict.machine.digest import StateDigest, digest_of
 from replidict.machine.equality import Malformed, canonical_key, canonical_keys, equal
-from replidict.machine.key_map import Hiding, KeyMap
+from replidict.machine.key_map import Hiding, KeyMap, items_of
 from replidict.machine.locks import OtherKind
 from replidict.machine.outcomes import (
     MAX_CLEAR_EVENTS,
@@ -47,6 +47,33 @@ from replidict.machine.transactions import incremented, transact
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
+
+
+class LoadedState:
+    """The state of a snapshot or a node's file, ready for `StateMachine.load`. Building it is the slow part of loading,
+    and any thread can do that."""
+
+    def __init__(
+        self,
+        rows: Iterable[tuple[int, bytes, bytes, int]],
+        sessions: Iterable[tuple[int, Session]],
+        *,
+        index: int,
+        revision: int,
+        next_position: int,
+        system_rows: Iterable[tuple[str, bytes]] = (),
+    ) -> None:
+        """`rows` has (position, key, value, revision) for each key, sorted by position. `system_rows` has the named
+        rows (see `StateMachine.system_rows`). Raises `EncodingError` if a key can't be decoded."""
+        self.index, self.revision, self.next_position = index, revision, next_position
+        self.items = items_of(rows)
+        self.sessions = dict(sorted(sessions, key=lambda pair: pair[1].used))
+        self.system_rows = dict(system_rows)
+        self.hashes = StateDigest(self.items.values(), self.sessions, self.system_rows)
+
+    def digest(self) -> bytes:
+        """Return the digest of the state."""
+        return digest_of(self.hashes.settle(), self.revision, self.next_position)
 
 
 class StateMachine(KeyMap):
@@ -73,33 +100,19 @@ class StateMachine(KeyMap):
 
     # -- changing ---------------------------------------------------------------------------------------------------
 
-    def load(
-        self,
-        rows: Iterable[tuple[int, bytes, bytes, int]],
-        outcomes: Iterable[tuple[int, Session]],
-        *,
-        index: int,
-        revision: int,
-        next_position: int,
-        system_rows: Iterable[tuple[str, bytes]] = (),
-    ) -> None:
-        """Load the state of a snapshot. `rows` has (position, key, value, revision) for each key, sorted by position.
-        `system_rows` has the named rows (see `self.system_rows`).
-
-        Raises `EncodingError` if a key can't be decoded. In that case, the state machine is unchanged.
-        """
+    def load(self, state: LoadedState) -> None:
+        """Replace the whole state. The state machine takes ownership of `state`, and does not copy it."""
         self._show_hidden()
-        self._load_keys(rows, revision, next_position)
-        self.sessions = dict(sorted(outcomes, key=lambda pair: pair[1].used))
-        self.system_rows = dict(system_rows)
+        self._load_keys(state.items, state.revision, state.next_position)
+        self.sessions, self.system_rows = state.sessions, state.system_rows
         self.level = _LEVEL.decode(self.system_rows["level"]) if "level" in self.system_rows else 1
         self._fully_labelled = "fully_labelled" in self.system_rows
         self.coordination.use_level(self.level)
         self.coordination.load(self.system_rows, self.items)
-        self.applied_index = index
+        self.applied_index = state.index
         self._changes = Changes()
         self.take_events()
-        self._digest = StateDigest(self.items.values(), self.sessions, self.system_rows)
+        self._digest = state.hashes
         self.digest()
 
     def skip_to(self, revision: int) -> None:

@@ -13,7 +13,7 @@ from typing_extensions import override
 from replidict.errors import ReplidictError, raise_copy, waits_for_itself
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.node.host_connection import HostConnection, ReportedCluster
 from replidict.node.local_node import OF_PARENT, LocalNode
 from replidict.node.locks import holder_at
@@ -212,7 +212,7 @@ class AttachedCopy(LocalNode):
         state, machine = self._state, self.machine
         if state is None or (self.is_readable and state.index < machine.applied_index):
             raise WireError("protocol", "a state that is older than this copy")
-        machine.load(
+        loaded = LoadedState(
             self._rows,
             ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in state.sessions),
             index=state.index,
@@ -220,6 +220,7 @@ class AttachedCopy(LocalNode):
             next_position=state.next_position,
             system_rows=state.kept.items(),
         )
+        machine.load(loaded)
         self.on_snapshot_installed()
         self._report()  # the host keeps all log entries after this state until it gets this report
         if not self.is_readable:

@@ -28,7 +28,7 @@ from pysyncobj.poller import Poller
 from typing_extensions import override
 
 from replidict.errors import StorageError, removed
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
 from replidict.raft.digest_comparison import DigestComparison
@@ -241,10 +241,10 @@ class Engine(SyncObj):
             self.needs_full_step = True
             self._settle_membership(members)
 
-    def _restart_from_snapshot(self) -> None:
+    def _restart_from_snapshot(self, loaded: LoadedState) -> None:
         """Load the state from a snapshot that was just installed (figure 13, rule 8)."""
         state, store = self.state, self.store
-        store.load_into(self.machine)
+        self.machine.load(loaded)
         index = store.applied.index
         state.last_applied = index
         state.commit_index = max(state.commit_index, index)

@@ -2,18 +2,21 @@
 
 Rules:
 
-1. The leader creates a SQLite file in the background and checks it. It sends the file in pieces, a few at a time, so
-   that sending does not hold up heartbeats, writes or other followers.
+1. The leader creates a SQLite file in the background. It sends the file in pieces, a few at a time, so that sending
+   does not hold up heartbeats, writes or other followers.
 2. The leader keeps the log entries after the snapshot until the follower has caught up. Their size is capped (see
    `CATCH_UP`), because a follower never catches up if it is slower than the writers or has no room for the snapshot.
    The leader also stops keeping them if its own disk is full.
-3. The follower checks the whole file in the background, installs it in one transaction, and only then reports it as
-   installed. It discards a damaged snapshot and requests it again. It does not install a snapshot whose entries it
-   already has.
+3. The follower checks the whole file and loads it into memory, in one pass in the background. It then installs the file
+   in one transaction, and only then reports it as installed. It discards a damaged snapshot and requests it again. It
+   does not install a snapshot whose entries it already has.
 4. A follower whose log contains the snapshot's last entry keeps its log (figure 13, rule 6). It must not lose the later
    entries: the leader may have committed them based on this follower's acknowledgement.
 5. If the leader can't write or read a snapshot but its own database is intact, it keeps running and retries later. So
    does a follower that can't write the snapshot it receives.
+6. The leader leaves checking the rows to the follower. But if a follower discards a snapshot, the damage may be in the
+   leader's own database. So the leader creates another snapshot and checks that one itself. It stops if its database
+   is damaged.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from typing import BinaryIO
 
 from replidict.errors import StorageError
 from replidict.logging_thread import Logger
+from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
@@ -68,7 +72,7 @@ class InstallSnapshot:
         state: RaftState,
         outbox: Outbox,
         elections: Elections,
-        restart: Callable[[], None],
+        restart: Callable[[LoadedState], None],
         background: Background,
     ) -> None:
         """`restart` loads the state of a snapshot that was just installed. Snapshots are created and checked by
@@ -78,6 +82,8 @@ class InstallSnapshot:
         self._making: Call[Snapshot] | None = None
         self._began = 0.0  # when the leader began to create the current snapshot
         self._current: Snapshot | None = None
+        self._checked = False  # whether the leader has checked the rows of the current snapshot
+        self._suspect = False  # whether it must check those of the next one (rule 6)
         self._file: BinaryIO | None = None
         self._retry_at = float("-inf")  # when to try again after a failure
         self._incoming: _Incoming | None = None
@@ -107,7 +113,7 @@ class InstallSnapshot:
         store.wanted_after[SNAPSHOT] = store.applied.index
         target = self._directory / OUTGOING
         self._began = self._state.clock()
-        self._making = self._background.submit(snapshot.create, store.uri, target)
+        self._making = self._background.submit(partial(snapshot.create, checked=self._suspect), store.uri, target)
 
     @property
     def under_way(self) -> bool:
@@ -142,6 +148,7 @@ class InstallSnapshot:
     def _take(self, made: Call[Snapshot]) -> None:
         try:
             self._current = made.result()
+            self._checked, self._suspect = self._suspect, False
             self._state.store.wanted_after[SNAPSHOT] = self._current.index
             self._file = self._current.path.open("rb")
         except StorageError:
@@ -238,11 +245,28 @@ class InstallSnapshot:
             peer.acknowledged(message.last_index)
             peer.probe(peer.match_index + 1)
             return
+        if not message.offset and self._replace_discarded(peer):
+            return
         if message.offset < peer.snapshot_acked or not message.offset:
             # continue at the offset that the follower asks for
             peer.snapshot_offset = message.offset
         peer.snapshot_acked = message.offset
         self._send_pieces(peer)
+
+    def _replace_discarded(self, peer: Peer) -> bool:
+        """Called when a peer asks for the snapshot from its beginning. If the peer has discarded the whole file, drop
+        the snapshot, so that the next one is checked (rule 6). Returns whether it was dropped."""
+        current = self._current
+        if current is None or peer.snapshot_sending != _name(current) or peer.snapshot_offset < current.size:
+            return False
+        receivers = [each for each in self._state.peers.values() if each.snapshot_sending is not None]
+        if self._checked and len(receivers) > 1:
+            return False  # one follower with a bad disk must not make the others start over again and again
+        self._suspect = True
+        self._drop_current()
+        for each in receivers:
+            each.snapshot_sending = None
+        return True
 
     # -- follower ---------------------------------------------------------------------------------------------------
 
@@ -280,7 +304,7 @@ class InstallSnapshot:
             incoming.take(message.data)
             if incoming.offset >= message.total_bytes:
                 incoming.file.close()
-                incoming.checking = self._background.submit(snapshot.check, incoming.path)
+                incoming.checking = self._background.submit(snapshot.load, incoming.path)
                 return
         self._answer(peer, message, offset=incoming.offset)
 
@@ -311,31 +335,29 @@ class InstallSnapshot:
     def _install(self, incoming: _Incoming) -> None:
         state, message, peer = self._state, incoming.message, incoming.peer
         assert incoming.checking is not None
-        why = "it is not the one that was sent"
-        if (error := incoming.checking.exception()) is not None:
-            if not isinstance(error, StorageError) or not is_damage(error.__cause__ or error):
-                self._postpone(peer, message, error)
-                return
-            intact, why = False, str(error)
-        else:
-            checked = incoming.checking.result()
-            intact = checked.sha256 == message.sha256
-            intact = intact and (checked.index, checked.term) == (message.last_index, message.last_term)
-        if not intact:
-            text = f"a snapshot from {peer.address} arrived damaged: {why}"
-            state.warn(f"snapshots from {peer.address}", text)
-        if intact and not self._already_in_log(message.last_index, message.last_term):
+        error = incoming.checking.exception()
+        if error is not None and not (isinstance(error, StorageError) and is_damage(error.__cause__ or error)):
+            self._postpone(peer, message, error)
+            return
+        try:
+            loaded = _loaded(incoming.checking, message)
+        except StorageError as damage:
+            state.warn(f"snapshots from {peer.address}", f"a snapshot from {peer.address} arrived damaged: {damage}")
+            remove(incoming.path)
+            self._answer(peer, message)
+            return
+        if not self._already_in_log(message.last_index, message.last_term):
             self._outbox.commit_and_send()
             try:
                 state.store.install(f"{incoming.path.absolute().as_uri()}?mode=ro")
             except (sqlite3.Error, MemoryError) as not_opened:
                 self._postpone(peer, message, not_opened)
                 return
-            self._restart()
+            self._restart(loaded)
             self.installed += 1
             logger.info("%s: installed the snapshot of entry %d", state.address, message.last_index)
         remove(incoming.path)
-        self._answer(peer, message, installed=intact)
+        self._answer(peer, message, installed=True)
 
     def _answer(self, peer: Peer, message: SnapshotPiece, *, offset: int = 0, installed: bool = False) -> None:
         state = self._state
@@ -368,13 +390,22 @@ class _Incoming:
         # Unbuffered, so that `write` raises I/O errors.
         self.file = open(path, "wb", buffering=0, opener=private)  # noqa: SIM115 -- closed by `InstallSnapshot`
         self.offset = 0
-        self.checking: Call[Snapshot] | None = None
+        self.checking: Call[tuple[Snapshot, LoadedState]] | None = None
 
     def take(self, data: bytes) -> None:
         rest = memoryview(data)
         while rest:
             rest = rest[self.file.write(rest) :]
         self.offset += len(data)
+
+
+def _loaded(checking: Call[tuple[Snapshot, LoadedState]], message: SnapshotPiece) -> LoadedState:
+    """Return the state of a received snapshot. Raises `StorageError` if it is damaged or is not the one that `message`
+    describes."""
+    checked, loaded = checking.result()
+    if (checked.sha256, checked.index, checked.term) != (message.sha256, message.last_index, message.last_term):
+        raise StorageError("it is not the one that was sent")
+    return loaded
 
 
 def _name(made: Snapshot) -> str:

@@ -220,10 +220,10 @@ METADATA: dict[str, Any] = {
 cluster has `recovered` (see `offline`)."""
 
 
-def metadata_rows(db: sqlite3.Connection) -> Generator[tuple[str, bytes]]:
+def metadata_rows(db: sqlite3.Connection, database: str = "main") -> Generator[tuple[str, bytes]]:
     """Yield the name and the content of each row of `fact`. Raises `Damage` if a checksum is wrong."""
     # Scan the table instead of its index: if the index is damaged, a row could seem to be missing.
-    return checked(db.execute("SELECT name, data, crc FROM fact NOT INDEXED"), named_row_crc, "{!r}")
+    return checked(db.execute(f"SELECT name, data, crc FROM {database}.fact NOT INDEXED"), named_row_crc, "{!r}")
 
 
 def read_metadata(rows: Iterable[tuple[str, bytes]]) -> dict[str, Any]:

@@ -12,18 +12,19 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine import digest
 from replidict.machine.queues import Series
+from replidict.machine.state_machine import LoadedState
 from replidict.storage import directory, schema
 from replidict.storage.directory import FILE_NAME, Directory, InitialState, check_sqlite, remove
 from replidict.storage.large_values import state_rows
 from replidict.storage.schema import Applied, Damage, Origin, format_of, has_large, has_system_rows, put_metadata
-from replidict.storage.state_table import compare, key_rows, read_system_rows, session_rows, unfinished
+from replidict.storage.state_table import compare, key_rows, load_state, read_system_rows, session_rows, unfinished
 from replidict.version import LEVEL
 
 # -- snapshot ---------------------------------------------------------------------------------------------------------
@@ -33,14 +34,17 @@ from replidict.version import LEVEL
 # Rules:
 #
 # 1. The state is copied in a single transaction, so the node can keep writing in the meantime.
-# 2. Every row is checked by the node that makes the snapshot and by the node that installs it, so that damage never
-#    spreads.
-# 3. Long reads pause regularly, because the node's thread needs the GIL, too.
+# 2. Rows are copied with their checksums. A node that receives a snapshot checks every row before it installs anything,
+#    so damage never spreads, wherever it came from. The same pass builds the state in memory (see `load`).
+# 3. A node that is at work pauses regularly while it checks rows, because its own thread needs the GIL, too. A node
+#    that loads a snapshot does not: it can't take part in writes until it has finished.
 
 
 LookUp: TypeAlias = Callable[[], None]
 """A function that is called regularly while a snapshot is being created or checked. If it raises an exception, the
 work stops."""
+
+_Read = TypeVar("_Read")
 
 CHECK_ROWS = 256
 """How many rows are checked between pauses. Checking this many takes a fraction of a millisecond."""
@@ -62,7 +66,7 @@ def nothing() -> None:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A checked snapshot file. `index` and `term` identify the last entry that it includes. Only a backup has an
+    """A snapshot file. `index` and `term` identify the last entry that it includes. Only a backup has an
     `origin`."""
 
     path: Path
@@ -76,8 +80,9 @@ class Snapshot:
     origin: Origin | None
 
 
-def create(source_uri: str, target: Path) -> Snapshot:
-    """Copy the state from a node's file to `target`, and check the copy. Can be called from any thread.
+def create(source_uri: str, target: Path, *, checked: bool = True) -> Snapshot:
+    """Copy the state from a node's file to `target`, and check the copy. Can be called from any thread. If `checked` is
+    False, the rows are left for the receiver to check, and this function hardly needs the GIL.
 
     Raises `StorageError` if the node's file is damaged, or another `ReplidictError` if the snapshot can't be written.
     In both cases, `target` is removed.
@@ -86,7 +91,7 @@ def create(source_uri: str, target: Path) -> Snapshot:
         look_up = partial(directory.spare_reserve, target.parent)
         look_up()
         copy(source_uri, target, look_up=look_up)
-        return check(target)
+        return check(target) if checked else _read(target, lambda db, applied: None)[0]
     except (StorageError, *directory.FAILURES) as error:
         remove(target)
         if isinstance(error, StorageError) or directory.is_damage(error):
@@ -169,23 +174,35 @@ def _looking_up(db: sqlite3.Connection, look_up: LookUp, steps: int) -> Iterator
 
 def check(path: Path, look_up: LookUp = nothing) -> Snapshot:
     """Read and check a whole snapshot. Raises `StorageError` if the file is damaged or is not a snapshot."""
+    return _read(path, partial(check_rows, look_up=look_up), look_up)[0]
+
+
+def load(path: Path) -> tuple[Snapshot, LoadedState]:
+    """Like `check`, but also return the snapshot's state. This does not pause (rule 3)."""
+    return _read(path, load_state)
+
+
+def _read(
+    path: Path, read_rows: Callable[[sqlite3.Connection, Applied], _Read], look_up: LookUp = nothing
+) -> tuple[Snapshot, _Read]:
+    """Check the structure of a snapshot, and call `read_rows`. Returns the snapshot and the result of that call."""
     try:
-        with path.open("rb") as file:
-            sha256 = hashlib.file_digest(file, "sha256").digest()
-        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)) as db:
+        uri = f"{path.absolute().as_uri()}?mode=ro"
+        with path.open("rb") as file, closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
             number = format_of(db)
             with _looking_up(db, look_up, 1000 * STEPS_A_ROW):
                 metadata = _check_form(db, path, number)
             applied: Applied = metadata["applied"]
-            check_rows(db, applied, look_up)
+            result = read_rows(db, applied)
+            # Hash the file last, so that the hash also shows damage to rows that have already been read.
+            sha256, size = hashlib.file_digest(file, "sha256").digest(), file.tell()
     except Damage as error:
         raise StorageError(f"{path}: damaged: {error}") from error
     except directory.FAILURES as error:
         raise StorageError(f"{path}: not a usable snapshot: {error}") from error
-    return Snapshot(
-        path, applied.index, applied.term, path.stat().st_size, sha256, applied.revision, applied.rows, number,
-        metadata.get("origin"),
-    )  # fmt: skip
+    origin = metadata.get("origin")
+    found = Snapshot(path, applied.index, applied.term, size, sha256, applied.revision, applied.rows, number, origin)
+    return found, result
 
 
 def _check_form(db: sqlite3.Connection, path: Path, number: int) -> dict[str, Any]:

@@ -15,7 +15,7 @@ import msgspec
 from replidict.errors import EncodingError
 from replidict.machine.codec import encode_large
 from replidict.machine.outcomes import Changes, Item, KeyChange, Session
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState
 from replidict.storage import schema
 from replidict.storage.large_values import DELETE_VALUE, LargeValues, StateRow, state_rows
 from replidict.storage.schema import Damage, FileFormat, checked, named_row_crc, put, session_crc, state_crc
@@ -339,14 +339,14 @@ def _pages(changes: Changes) -> set[int]:
 
 # -- loading ----------------------------------------------------------------------------------------------------------
 #
-# Loads the state from the tables of a node's file, and verifies the checksums, the row counts and the digest.
+# Loads the state from the tables of a node's file or a snapshot, and verifies the checksums, row counts and digest.
 
 
-def load_state(db: sqlite3.Connection, machine: StateMachine, applied: schema.Applied) -> None:
-    """Load the state from the tables into a state machine, and compare it with `applied`. Raises `Damage` if the state
-    does not match `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
+def load_state(db: sqlite3.Connection, applied: schema.Applied) -> LoadedState:
+    """Load the state from the tables, and compare it with `applied`. Raises `Damage` if the state does not match
+    `applied` or a row is damaged, or `sqlite3.Error` if SQLite can't read the tables."""
     try:
-        machine.load(
+        state = LoadedState(
             key_rows(db),
             session_rows(db),
             index=applied.index,
@@ -356,7 +356,8 @@ def load_state(db: sqlite3.Connection, machine: StateMachine, applied: schema.Ap
         )
     except EncodingError as error:
         raise Damage(f"a key can't be read: {error}") from error
-    compare(applied, len(machine.items), len(machine.sessions), len(machine.system_rows), machine.digested[1])
+    compare(applied, len(state.items), len(state.sessions), len(state.system_rows), state.digest())
+    return state
 
 
 def compare(applied: schema.Applied, keys: int, sessions: int, system_rows: int, digest: bytes) -> None:

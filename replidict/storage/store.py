@@ -133,7 +133,7 @@ class Store:
     def load_into(self, machine: StateMachine) -> None:
         """Load the state from the tables into the state machine. Raises `StorageError`."""
         with self.errors("read"):
-            load_state(self._db, machine, self.applied)
+            machine.load(load_state(self._db, self.applied))
 
     # -- what is to be written --------------------------------------------------------------------------------------
 
@@ -594,7 +594,7 @@ class Store:
             # For a plain INSERT, SQLite writes a statement journal, so that it can undo just this statement. With OR
             # ROLLBACK, a failure undoes the whole transaction, and no journal is needed.
             db.execute(f"INSERT OR ROLLBACK INTO {table} SELECT * FROM snapshot.{table}")
-        metadata = schema.read_metadata(db.execute("SELECT name, data FROM snapshot.fact"))
+        metadata = schema.read_metadata(schema.metadata_rows(db, "snapshot"))
         applied: schema.Applied = metadata["applied"]
         if metadata["members"].index >= self.members.index:  # otherwise, this node already knows a later configuration
             self.set_members(metadata["members"])

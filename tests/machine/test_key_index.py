@@ -16,7 +16,7 @@ from replidict.machine import key_map
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.outcomes import Item
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.node import key_ranges
 from replidict.node.key_ranges import keys_in_order, pairs_in_order, within_a_step
 from tests.support.clusters import Dict
@@ -208,7 +208,7 @@ def test_a_snapshot_ends_the_index() -> None:
     """Installing a snapshot replaces all keys, so it drops the index."""
     machine = opened()
     machine.key_index = KeyIndex()
-    machine.load([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2)
+    machine.load(LoadedState([(1, encode_key("x"), encode(1), 1)], (), index=9, revision=5, next_position=2))
     assert machine.key_index is None and machine.settled == machine.revision == 5
 
 

@@ -22,7 +22,7 @@ from replidict.machine import commands as cmd
 from replidict.machine import outcomes
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import log, state_table
 from tests.support.state_machine import (
@@ -368,7 +368,7 @@ def test_a_key_that_cannot_be_decoded_is_named() -> None:
     machine = opened()
     rows = [(1, encode_key("a"), encode(1), 1), (7, b"\xc7\x00\x7f", encode(1), 2)]
     with pytest.raises(EncodingError, match=r"x7f.*in row 7"):
-        machine.load(rows, [], index=2, revision=2, next_position=8)
+        machine.load(LoadedState(rows, [], index=2, revision=2, next_position=8))
     assert machine.items == {}
 
 

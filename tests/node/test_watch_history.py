@@ -18,7 +18,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, decode_key, encode, encode_key
 from replidict.machine.equality import canonical_key, canonical_key_of
 from replidict.machine.outcomes import KeyChange
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.node.watch_history import CHANGE_BYTES, DROP_AT_ONCE, Cursor, History, Interest
 from tests.support.state_machine import apply_next, perform
 from tests.support.storage import put
@@ -102,7 +102,8 @@ class World:
         self.model.told += [None, None]
         rows = [(n + 1, encode_key(key), encode(value), n + 1) for n, (key, value) in enumerate(items.items())]
         revision = len(self.model.told) - 1
-        self.machine.load(rows, self.machine.sessions.items(), index=index, revision=revision, next_position=100)
+        sessions = self.machine.sessions.items()
+        self.machine.load(LoadedState(rows, sessions, index=index, revision=revision, next_position=100))
         self.history.reset()
 
     def lost(self, interest: Interest, revision: int) -> bool:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
+import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
+from dataclasses import replace
 from errno import ENOSPC
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.commands import NO_OP
 from replidict.node.raft_node import RaftNode
@@ -31,14 +36,16 @@ from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.store import Store
+from replidict.testing import Cluster
+from replidict.testing.cluster import host_of
 from replidict.threads import Workers
 from replidict.transport.tcp_transport import NoTransport
 from tests.simulator import limits
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader
 from tests.simulator.scenarios import put as write
-from tests.support.clusters import no_descriptor_left, wait_until
-from tests.support.storage import put, rig
+from tests.support.clusters import Dict, no_descriptor_left, wait_until
+from tests.support.storage import execute, put, rig
 
 ADDRESSES = ["a:1", "b:1", "c:1"]
 PIECE = 5000
@@ -245,15 +252,137 @@ def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind:
         assert one.content == source.contents[0]
 
 
+CHANGE_A_VALUE = "UPDATE state SET value = x'01' WHERE position = 7"
+
+
+@pytest.mark.parametrize(
+    "statement", [CHANGE_A_VALUE, "DELETE FROM state WHERE position = 7", "UPDATE session SET number = number + 1"]
+)
+def test_damage_from_the_leaders_file_is_not_installed(source: Source, tmp_path: Path, statement: str) -> None:
+    """The follower checks every row, even if the file is exactly the one that the leader sent."""
+    path = Path(shutil.copy(source.made[0].path, tmp_path / "damaged"))
+    execute(path, statement)
+    damaged = copy(source)
+    damaged.made = [replace(source.made[0], path=path, sha256=hashlib.sha256(path.read_bytes()).digest())]
+    with follower(tmp_path / "f") as one:
+        assert not one.get(damaged.pieces()).installed
+        assert one.content == {}
+        assert one.get(source.pieces()).installed
+    with follower(tmp_path / "f") as again:
+        assert again.content == source.contents[0]
+
+
+@pytest.mark.parametrize("when", ["before the check", "during the check", "after the check"])
+def test_damage_on_the_followers_disk_is_never_read(
+    source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    """A file that is damaged on the follower's disk is discarded. If that happens after the check, the state in memory
+    is still right, and the damaged row keeps its old checksum, so no node ever loads it."""
+    real_load, real_load_state = snapshot.load, snapshot.load_state
+
+    def damage(now: str) -> None:
+        if now == when:
+            path = tmp_path / "f" / "incoming.snapshot"
+            with path.open("r+b") as file:
+                file.seek(file.read().index(b"x" * 200))
+                file.write(b"y")
+
+    def load(path: Path) -> Any:
+        damage("before the check")
+        loaded = real_load(path)
+        damage("after the check")
+        return loaded
+
+    def load_state(*arguments: Any) -> Any:
+        state = real_load_state(*arguments)
+        damage("during the check")
+        return state
+
+    monkeypatch.setattr(snapshot, "load", load)
+    monkeypatch.setattr(snapshot, "load_state", load_state)
+    with follower(tmp_path / "f") as one:
+        installed = one.get(source.pieces()).installed
+        assert installed == (when == "after the check")
+        assert one.content == (source.contents[0] if installed else {})
+        if installed:
+            passed_on = snapshot.create(one.engine.store.uri, tmp_path / "passed on", checked=False)
+            with pytest.raises(StorageError, match="checksum of state row"):
+                real_load(passed_on.path)
+
+
+@contextmanager
+def follower_far_behind() -> Iterator[tuple[Cluster, int, int]]:
+    """Yield a cluster, the number of its leader, and that of a stopped follower that needs a snapshot."""
+    with Cluster(3, timeout=60, options=Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0)) as nodes:
+        leader = nodes.leader()
+        assert leader is not None
+        nodes.kill(behind := (leader + 1) % 3)
+        for number in range(20):
+            nodes[leader][number] = "x" * 200
+        for number in {0, 1, 2} - {behind}:
+            nodes[number].barrier()
+            node = host_of(nodes[number]).node
+            node.call_and_wait(node.store.tidy)
+        yield nodes, leader, behind
+
+
+def assert_caught_up(d: Dict) -> None:
+    d.barrier()
+    assert dict(d) == dict.fromkeys(range(20), "x" * 200)
+    assert host_of(d).node.engine.snapshots.installed == 1
+
+
+def test_rows_are_read_once_and_without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """From the leader's file to the follower's memory, Python reads the rows of an intact snapshot only once."""
+    with follower_far_behind() as (nodes, _, behind):
+        check_rows, key_rows = Mock(wraps=snapshot.check_rows), Mock(wraps=state_table.key_rows)
+        monkeypatch.setattr(snapshot, "check_rows", check_rows)
+        monkeypatch.setattr(state_table, "key_rows", key_rows)
+        nodes.restart(behind)
+        assert_caught_up(nodes[behind])
+        assert (check_rows.call_count, key_rows.call_count) == (0, 2), "once to restart, and once for the snapshot"
+
+
+def test_a_leader_with_a_damaged_file_stops() -> None:
+    """The follower discards the leader's snapshot. The leader then finds the damage and stops, and the follower gets an
+    intact snapshot from the next leader."""
+    with follower_far_behind() as (nodes, leader, behind):
+        node = host_of(nodes[leader]).node
+        node.call_and_wait(lambda: node.store._db.execute(CHANGE_A_VALUE).close())
+        with suppress(StorageError):  # `restart` waits for all nodes, including the one that stops
+            nodes.restart(behind)
+        assert_caught_up(nodes[behind])
+        with pytest.raises(StorageError, match="checksum of state row 7"):
+            nodes[leader]["k"] = 1
+
+
+def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If only the snapshot's file is damaged, the leader keeps running and creates another, as often as necessary."""
+    real_create, checks = snapshot.create, []
+
+    def create(uri: str, target: Path, *, checked: bool) -> snapshot.Snapshot:
+        made = real_create(uri, target, checked=checked)
+        checks.append(checked)
+        if len(checks) <= 2:
+            execute(target, CHANGE_A_VALUE)
+        return made
+
+    monkeypatch.setattr(snapshot, "create", create)
+    with follower_far_behind() as (nodes, leader, behind):
+        nodes.restart(behind)
+        assert_caught_up(nodes[behind])
+        assert (checks, nodes.leader()) == ([False, True, True], leader)
+
+
 @pytest.mark.parametrize("when", ["written", "checked", "installed"])
 def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str) -> None:
     """A follower that has no file descriptor left to write, check or install a snapshot goes on, and asks for it again
     later."""
     monkeypatch.setattr(install_snapshot, "RETRY_PAUSE", 0.2)
 
-    def check(path: Path) -> snapshot.Snapshot:
+    def load(path: Path) -> Any:
         with no_descriptor_left() if when == "checked" else nullcontext():
-            return real_check(path)
+            return real_load(path)
 
     with follower(tmp_path / "f") as one:
         pieces = source.pieces()
@@ -261,9 +390,9 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
             with no_descriptor_left():
                 assert replies(one.hear(pieces[0])) == replies(one.hear(pieces[1])) == [], "the leader need not hurry"
         else:
-            real_check = snapshot.check
+            real_load = snapshot.load
             with monkeypatch.context() as patched:
-                patched.setattr(snapshot, "check", check)
+                patched.setattr(snapshot, "load", load)
                 for piece in pieces[:-1]:
                     one.hear(piece)
                 one.engine.on_message("b:1", pieces[-1])

@@ -209,7 +209,7 @@ def damage_next_snapshot(machine: Machine) -> None:
     """Damage the next snapshot that this machine checks."""
 
     def before_job(function: Callable[..., Any], *arguments: Any) -> None:
-        if function is not snapshot.check:
+        if function is not snapshot.load:
             return
         machine.before_job = nothing
         path: Path = arguments[0]

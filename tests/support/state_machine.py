@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Outcome, Refusal
-from replidict.machine.state_machine import StateMachine
+from replidict.machine.state_machine import LoadedState, StateMachine
 
 NONCE = b"n" * 16
 
@@ -68,10 +68,11 @@ def reloaded(machine: StateMachine, order: Random | None = None) -> StateMachine
     if order is not None:
         order.shuffle(sessions)
         order.shuffle(system_rows)
-    again.load(
+    state = LoadedState(
         rows, sessions, index=machine.applied_index, revision=machine.revision,
         next_position=machine.next_position, system_rows=system_rows,
     )  # fmt: skip
+    again.load(state)
     return again
 
 

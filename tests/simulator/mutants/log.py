@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import Future
 from typing import Any
 
 import msgspec
@@ -11,6 +10,7 @@ from replidict.errors import StorageError
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, SnapshotPiece, VoteReply
 from replidict.raft import (
     elections,
+    engine,
     install_snapshot,
     outbox,
     replication,
@@ -18,9 +18,8 @@ from replidict.raft import (
 from replidict.raft import replication as raft_replication
 from replidict.raft import state as raft_state
 from replidict.raft.state import Role
-from replidict.storage import schema, store
+from replidict.storage import schema, state_table, store
 from replidict.storage.log import CachedLog
-from replidict.storage.snapshot import Snapshot
 from tests.simulator import scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
 
@@ -273,15 +272,13 @@ def go_on_when_there_is_room() -> Replacements:
 def check_a_snapshot() -> Replacements:
     """A snapshot that was damaged in transit is installed."""
 
-    def install(self: install_snapshot.InstallSnapshot, incoming: Any) -> None:
-        message = incoming.message
-        said = message.last_index, message.last_term, 0, message.sha256, 0, 0, 1, None
-        incoming.checking = Future()
-        incoming.checking.set_result(Snapshot(incoming.path, *said))
-        original(self, incoming)
+    def restart(self: engine.Engine, loaded: None) -> None:
+        with self.store.errors("read"):
+            original(self, state_table.load_state(self.store._db, self.store.applied))
 
-    original = install_snapshot.InstallSnapshot._install
-    yield install_snapshot.InstallSnapshot, "_install", install
+    original = engine.Engine._restart_from_snapshot
+    yield install_snapshot, "_loaded", lambda checking, message: None
+    yield engine.Engine, "_restart_from_snapshot", restart
 
 
 @mutant("E6", scenario=scenarios.a_snapshot_of_long_ago)

@@ -1,0 +1,37 @@
+"""Snapshots flow both ways between the previous release and the current one, in real processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.compat import old_release
+from tests.support.processes import Process, equal_copies, leader, own_addresses, start_all
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("old", ["leader", "follower"])
+def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, old: str) -> None:
+    addresses = own_addresses(3)
+    nodes = [
+        Process(tmp_path / f"n{number}", address, set(addresses) - {address}, options={"log_retain": 2})
+        for number, address in enumerate(addresses)
+    ]
+    *others, behind = nodes
+    for node in others if old == "leader" else [behind]:
+        node.tree = old_release.sources("0.3.0")
+    try:
+        start_all(nodes)
+        behind.kill()
+        writer = leader(others)
+        writer.do("set", "large", "x" * 600_000)
+        for number in range(600):  # enough for the leader to discard the beginning of its log
+            writer.do("set", f"k{number}", number)
+        start_all([behind])
+        assert len(equal_copies(nodes)) == 601
+        assert behind.status()["installed"] == 1
+    finally:
+        for node in nodes:
+            node.kill()
