@@ -106,7 +106,8 @@ def test_sent_when_there_is_room(nodes: list[Dict]) -> None:
             return sent
 
         forwarding.send = send  # type: ignore[method-assign]
-        with standing_still(leader):
+        # The leader keeps sending heartbeats, or a slow machine might elect another one before the connection is full.
+        with standing_still(leader, meanwhile=node_of(leader).engine.replication.send):
             waiting = [d.submit(number, "x" * MIB) for d in crowd for number in range(4)]
             assert full.wait(LONG)
         for each in waiting:
