@@ -144,13 +144,13 @@ class Jobs:
         watcher.join()
         return int(store.status()["commit_index"] - began)
 
-    def first_write(self, *, since: float, patience: float, threads: int = 4) -> float:
+    def first_write(self, *, since: float, timeout: float, threads: int = 4) -> float:
         """Retry writes until one is acknowledged. Returns the seconds since the time `since`."""
         store, done = self._store, threading.Event()
         acknowledged: list[float] = []
 
         def insist() -> None:
-            while not done.wait(0.005) and perf_counter() < since + patience:
+            while not done.wait(0.005) and perf_counter() < since + timeout:
                 try:
                     store.try_set("first", b"x")
                 except Exception:  # noqa: BLE001 -- there may be no leader yet, so try again

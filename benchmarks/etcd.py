@@ -13,8 +13,8 @@ from typing import Any
 from benchmarks import etcd_wire as wire
 from benchmarks.measured_system import Value
 
-PATIENCE = 10.0
-IMPATIENCE = 1.0
+TIMEOUT = 10.0
+RETRY_TIMEOUT = 0.1  # a write that was passed to a dead leader is never answered, so try again soon
 
 
 def binary() -> str | None:
@@ -33,8 +33,8 @@ def missing() -> str | None:
 def version() -> str:
     path = binary()
     assert path is not None
-    said = subprocess.run([path, "--version"], capture_output=True, text=True, check=True).stdout
-    return said.splitlines()[0].rpartition(" ")[2]
+    output = subprocess.run([path, "--version"], capture_output=True, text=True, check=True).stdout
+    return output.splitlines()[0].rpartition(" ")[2]
 
 
 def server_command(name: str, path: str, client: str, peer: str, cluster: dict[str, str]) -> list[str]:
@@ -76,23 +76,23 @@ class Etcd:
         self._status = self._channel.unary_unary("/etcdserverpb.Maintenance/Status")
 
     def set(self, key: str, value: Value) -> None:
-        self._put(wire.put_request(key.encode(), _bytes(value)), timeout=PATIENCE)
+        self._put(wire.put_request(key.encode(), _bytes(value)), timeout=TIMEOUT)
 
     def submit(self, key: str, value: Value) -> Any:
-        return self._put.future(wire.put_request(key.encode(), _bytes(value)), timeout=PATIENCE)
+        return self._put.future(wire.put_request(key.encode(), _bytes(value)), timeout=TIMEOUT)
 
     def try_set(self, key: str, value: Value) -> None:
-        self._put(wire.put_request(key.encode(), _bytes(value)), timeout=IMPATIENCE)
+        self._put(wire.put_request(key.encode(), _bytes(value)), timeout=RETRY_TIMEOUT)
 
     def get(self, key: str) -> object:
-        return wire.value_of(self._range(wire.range_request(key.encode(), serializable=True), timeout=PATIENCE))
+        return wire.value_of(self._range(wire.range_request(key.encode(), serializable=True), timeout=TIMEOUT))
 
     def strong_get(self, key: str) -> object:
-        return wire.value_of(self._range(wire.range_request(key.encode(), serializable=False), timeout=PATIENCE))
+        return wire.value_of(self._range(wire.range_request(key.encode(), serializable=False), timeout=TIMEOUT))
 
     def update(self, pairs: dict[str, Value]) -> None:
         puts = [wire.put_request(key.encode(), _bytes(value)) for key, value in pairs.items()]
-        self._txn(wire.txn_request(puts), timeout=PATIENCE)
+        self._txn(wire.txn_request(puts), timeout=TIMEOUT)
 
     def follow(self, key: str) -> Iterator[bytes]:
         """Yield the values that are put under a key from now on. The first one is empty and says that the watch has
@@ -117,16 +117,16 @@ class Etcd:
         attempts = 0
         while True:
             attempts += 1
-            found = wire.read_values(self._txn(reads, timeout=PATIENCE))
+            found = wire.read_values(self._txn(reads, timeout=TIMEOUT))
             changed = zip(names, found, (-1, 1), strict=True)
             puts = [wire.put_request(name, b"%d" % (int(value or 0) + by)) for name, (value, _), by in changed]
             unchanged = zip(names, (revision for _, revision in found), strict=True)
-            if wire.succeeded(self._txn(wire.txn_request(puts, unchanged), timeout=PATIENCE)):
+            if wire.succeeded(self._txn(wire.txn_request(puts, unchanged), timeout=TIMEOUT)):
                 return attempts
 
     def lock(self, name: str) -> EtcdLock:
         """Return a lock with its own lease. It is not acquired yet."""
-        lease = wire.number_of(self._lease_grant(wire.lease_grant_request(600), timeout=PATIENCE), 2)
+        lease = wire.number_of(self._lease_grant(wire.lease_grant_request(600), timeout=TIMEOUT), 2)
         return EtcdLock(self._lock, self._unlock, wire.lock_request(name.encode(), lease))
 
     def barrier(self) -> None:
@@ -134,7 +134,7 @@ class Etcd:
 
     def status(self) -> dict[str, Any]:
         try:
-            member, leader, term = wire.member_and_leader(self._status(b"", timeout=IMPATIENCE))
+            member, leader, term = wire.member_and_leader(self._status(b"", timeout=RETRY_TIMEOUT))
         except self._unreachable:
             return {"is_leader": False, "leader": None}
         return {"is_leader": member == leader != 0, "leader": leader or None, "term": term}
@@ -151,7 +151,7 @@ class EtcdLock:
         (self._key,) = wire.parts(self._lock(self._request, timeout=60), 2)
 
     def release(self) -> None:
-        self._unlock(wire.unlock_request(self._key), timeout=PATIENCE)
+        self._unlock(wire.unlock_request(self._key), timeout=TIMEOUT)
 
 
 def _bytes(value: Value) -> bytes:

@@ -17,7 +17,7 @@ from typing import Any
 
 ROOT = Path(__file__).parent.parent
 
-PATIENCE = 240.0
+TIMEOUT = 240.0
 """How long to wait for an answer, in seconds."""
 
 
@@ -105,7 +105,7 @@ class Child:
         return future
 
     def call(self, job: str, **arguments: Any) -> Any:
-        return self.submit(job, **arguments).result(PATIENCE)
+        return self.submit(job, **arguments).result(TIMEOUT)
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, and wait until it has ended."""

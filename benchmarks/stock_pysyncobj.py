@@ -13,8 +13,8 @@ from typing import Any
 
 from benchmarks.measured_system import Value
 
-PATIENCE = 10.0
-IMPATIENCE = 0.25  # a command that was sent to a dead leader is never answered, so try again soon
+TIMEOUT = 10.0
+RETRY_TIMEOUT = 0.1  # a write that was passed to a dead leader is never answered, so try again soon
 
 
 class Stock:
@@ -43,13 +43,13 @@ class Stock:
         self.get = self._dict.get
 
     def set(self, key: str, value: Value) -> None:
-        self._wait(PATIENCE, self._dict.set, key, value)
+        self._wait(TIMEOUT, self._dict.set, key, value)
 
     def try_set(self, key: str, value: Value) -> None:
-        self._wait(IMPATIENCE, self._dict.set, key, value)
+        self._wait(RETRY_TIMEOUT, self._dict.set, key, value)
 
     def update(self, pairs: dict[str, Value]) -> None:
-        self._wait(PATIENCE, self._dict.update, pairs)
+        self._wait(TIMEOUT, self._dict.update, pairs)
 
     def strong_get(self, key: str) -> object:
         raise NotImplementedError("PySyncObj has no linearizable read")

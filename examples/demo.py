@@ -28,14 +28,14 @@ from examples.demo_node import characters
 PIECE = 1_000
 """Entries in one `update()`, which is one atomic write."""
 
-PATIENCE = 120
+TIMEOUT = 120
 """The demo gives up after this many seconds."""
 
 
 def main() -> int:
     for reason in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM):
         signal.signal(reason, stop)
-    signal.alarm(PATIENCE)
+    signal.alarm(TIMEOUT)
     with TemporaryDirectory(prefix="replidict-demo-") as directory:
         addresses = free_addresses(3)
         nodes = [Node(f"n{number}", address, addresses, Path(directory)) for number, address in enumerate(addresses, 1)]

@@ -26,7 +26,7 @@ from examples.demo import free_addresses
 
 ROOT = Path(__file__).parent.parent
 REQUESTS = 60
-PATIENCE = 60.0  # seconds
+TIMEOUT = 60.0  # seconds
 
 
 class Host:
@@ -93,9 +93,9 @@ def three_hosts(service: str, workers: int = 1) -> Iterator[list[Host]]:
 def ask(web: str, method: str, path: str, body: object = None) -> Any:
     """Return a host's answer to a request. Tries again if the host does not answer, for instance because the worker has
     died."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while True:
-        connection = HTTPConnection(web, timeout=PATIENCE)
+        connection = HTTPConnection(web, timeout=TIMEOUT)
         try:
             connection.request(method, path, json.dumps(body))
             return json.loads(connection.getresponse().read())
@@ -109,7 +109,7 @@ def ask(web: str, method: str, path: str, body: object = None) -> Any:
 
 def wait_until(web: str, path: str, wanted: Any) -> Any:
     """Ask a host until `wanted` accepts its answer, and return the answer."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not wanted(answer := ask(web, "GET", path)):
         if time.monotonic() > deadline:
             raise SystemExit(f"{web}{path} still says {answer}")

@@ -60,7 +60,7 @@ def d(tmp_path: Path) -> Iterator[Dict]:
 
 
 @pytest.fixture(params=["own", "attached", "connected"])
-def own_or_attached(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
+def any_dict(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Dict]:
     """Like `d`, but the test runs with a dict that runs its node, one that is attached, and one that is connected."""
     with alone(tmp_path / "d", request.param, options=QUICK, timeout=60.0) as opened:
         yield opened

@@ -89,18 +89,18 @@ def check_wheel(wheel: Path) -> None:
     check_metadata(BytesParser().parsebytes(info["METADATA"]))
 
 
-def check_metadata(said: Message) -> None:
+def check_metadata(metadata: Message) -> None:
     """Check the name, version, license, Python versions and dependencies."""
     version: dict[str, str] = {}
     exec((ROOT / "replidict" / "version.py").read_text(), version)
-    assert (said["Name"], said["Version"]) == ("replidict", version["__version__"])
-    assert (said["License-Expression"], said["Requires-Python"]) == ("MIT", ">=3.11")
-    assert said["Description-Content-Type"] == "text/markdown"
-    classifiers = said.get_all("Classifier", [])
+    assert (metadata["Name"], metadata["Version"]) == ("replidict", version["__version__"])
+    assert (metadata["License-Expression"], metadata["Requires-Python"]) == ("MIT", ">=3.11")
+    assert metadata["Description-Content-Type"] == "text/markdown"
+    classifiers = metadata.get_all("Classifier", [])
     assert [f"Programming Language :: Python :: {each}" for each, _ in SETS if not each.endswith("t")] == [
         each for each in classifiers if "Python :: 3." in each
     ]
-    needed = [each for each in said.get_all("Requires-Dist", []) if "extra ==" not in each]
+    needed = [each for each in metadata.get_all("Requires-Dist", []) if "extra ==" not in each]
     assert all(any(bound in each for bound in (">=", "==")) for each in needed), needed
 
 

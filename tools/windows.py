@@ -63,8 +63,8 @@ def main(tests: list[str]) -> int:
         stderr=subprocess.STDOUT,
     ) as python:
         assert python.stdout is not None
-        while said := os.read(python.stdout.fileno(), 65536):
-            sys.stdout.buffer.write(said)
+        while chunk := os.read(python.stdout.fileno(), 65536):
+            sys.stdout.buffer.write(chunk)
             sys.stdout.flush()
     return python.returncode
 

@@ -21,7 +21,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb"
 )
 
-const patience = 10 * time.Second
+const timeout = 10 * time.Second
 
 // Config is what the node is started with.
 type Config struct {
@@ -84,7 +84,7 @@ func open(config Config, state *store) (*raft.Raft, error) {
 	if err != nil {
 		return nil, err
 	}
-	transport, err := raft.NewTCPTransport(config.Address, nil, 4, patience, ioutil.Discard)
+	transport, err := raft.NewTCPTransport(config.Address, nil, 4, timeout, ioutil.Discard)
 	if err != nil {
 		return nil, err
 	}
@@ -177,11 +177,11 @@ func perform(node *raft.Raft, state *store, request Request) (interface{}, error
 		}
 		value := make([]byte, size)
 		rand.Read(value)
-		return run(request, func(key string) error { return node.Apply(command(key, value), patience).Error() }), nil
+		return run(request, func(key string) error { return node.Apply(command(key, value), timeout).Error() }), nil
 	case "fill":
 		for number := 0; number < 1000; number++ {
 			key := fmt.Sprintf("key-%08d", number)
-			if err := node.Apply(command(key, []byte("a short string")), patience).Error(); err != nil {
+			if err := node.Apply(command(key, []byte("a short string")), timeout).Error(); err != nil {
 				return nil, err
 			}
 		}

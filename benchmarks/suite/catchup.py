@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.processes import PATIENCE, Child
+from benchmarks.processes import TIMEOUT, Child
 from benchmarks.results import Note, Row
 from benchmarks.settings import Measured, Settings, complaints
 from benchmarks.suite.behind import come_back
@@ -20,7 +20,7 @@ def measure(settings: Settings) -> Measured:
             client.submit("advance", entries=entries, threads=16, seconds=settings.pick(100.0, 3.0))
             for client in clients
         ]
-        behind = max(job.result(PATIENCE) for job in jobs)
+        behind = max(job.result(TIMEOUT) for job in jobs)
 
     # Keep more of the log than by default, or the follower would get a snapshot (see `snapshot`). Don't combine writes
     # into batches, or it would take minutes to write so many log entries.

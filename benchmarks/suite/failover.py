@@ -16,7 +16,7 @@ from benchmarks.suite.benchmark import Benchmark
 from benchmarks.systems import Cluster, Member
 from replidict import Options
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 def one_kill(cluster: Cluster) -> float:
@@ -27,7 +27,7 @@ def one_kill(cluster: Cluster) -> float:
     time.sleep(random.uniform(0.3, 0.5))  # so that the kill comes at a random time between two heartbeats
     since = perf_counter()
     leader.kill()
-    found = float(survivor.client.call("first_write", since=since, patience=PATIENCE))
+    found = float(survivor.client.call("first_write", since=since, timeout=TIMEOUT))
     leader.start()
     leader.client.greeting.result(60)
     wait_until(lambda: level(cluster, leader, survivor), "the killed node is level again")

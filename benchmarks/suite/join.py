@@ -6,7 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter, sleep
 
-from benchmarks.processes import PATIENCE, Failed
+from benchmarks.processes import TIMEOUT, Failed
 from benchmarks.results import Note, Row
 from benchmarks.settings import Measured, Settings, complaints, latency
 from benchmarks.suite.benchmark import Benchmark
@@ -26,7 +26,7 @@ def voter_after(cluster: Cluster, root: Path, asked: str) -> float:
     member.client.greeting.result(120)
     while not member.client.call("status")["votes"]:
         sleep(0.02)
-        if perf_counter() > start + PATIENCE:
+        if perf_counter() > start + TIMEOUT:
             raise Failed("the node that joined never became a voter")
     return perf_counter() - start
 

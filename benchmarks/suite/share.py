@@ -20,7 +20,7 @@ from benchmarks.suite.benchmark import Benchmark
 from benchmarks.systems import Cluster, Embedded, Member
 
 OWN, ATTACHED = "node of its own", "replidict, attached"
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 @contextmanager
@@ -88,8 +88,8 @@ def kills(settings: Settings, count: int) -> Measured:
                 node = int(other.call("node_process"))
                 since = perf_counter()
                 os.kill(node, signal.SIGKILL)
-                waiting = [each.submit("first_write", since=since, patience=PATIENCE) for each in processes]
-                times.append(max(float(each.result(2 * PATIENCE)) for each in waiting))
+                waiting = [each.submit("first_write", since=since, timeout=TIMEOUT) for each in processes]
+                times.append(max(float(each.result(2 * TIMEOUT)) for each in waiting))
     figures = {"median s": statistics.median(times), "worst s": max(times), "best s": min(times)}
     yield Row("replidict", {"the node process is": "killed"}, figures | {"kills": float(count)})
 

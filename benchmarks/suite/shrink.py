@@ -10,7 +10,7 @@ from benchmarks.settings import Measured, Settings
 from benchmarks.suite.benchmark import Benchmark
 
 VALUE_BYTES = 1_000
-PATIENCE = 660.0
+TIMEOUT = 660.0
 TURN = 0.02
 """How long each node is written to at a time, in seconds. With longer pauses, a node would count as idle."""
 
@@ -34,7 +34,7 @@ def shrinking_after(settings: Settings, deletion: str) -> Measured:
         while True:
             turns.append([node.call("writes", threads=1, seconds=TURN) for node in (steady, shrinking)])
             after, seconds = shrinking.call("file_bytes"), perf_counter() - start
-            if after < 2 * kept * VALUE_BYTES or seconds > settings.pick(PATIENCE, 0.2):
+            if after < 2 * kept * VALUE_BYTES or seconds > settings.pick(TIMEOUT, 0.2):
                 break
         figures = {
             "MiB before": before / 2**20,

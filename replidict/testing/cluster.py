@@ -73,7 +73,7 @@ Dict = ReplicatedDict[Any, Any]
 QUICK = Options(heartbeat=0.04, election_timeout=0.2, durability="process", snapshot_retain=0)
 """Options for fast tests: a cluster elects a leader in a fraction of a second, and does not sync its files."""
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """How long to wait for the nodes before `TimeoutError` is raised, in seconds."""
 
 POLL_INTERVAL = 0.002
@@ -396,12 +396,12 @@ class Cluster:
 
     def _until(self, condition: Callable[[], Found], what: str) -> Found:
         """Wait until `condition` returns a truthy value, and return it. Raises `TimeoutError` if that takes more than
-        `PATIENCE` seconds. `what` describes the condition in the error message."""
-        deadline = clock() + PATIENCE
+        `TIMEOUT` seconds. `what` describes the condition in the error message."""
+        deadline = clock() + TIMEOUT
         while not (found := condition()):
             if clock() >= deadline:
                 states = [d.status() for d in self._dicts]
-                raise TimeoutError(f"gave up after {PATIENCE:g} s of waiting until {what}: {states}")
+                raise TimeoutError(f"gave up after {TIMEOUT:g} s of waiting until {what}: {states}")
             time.sleep(POLL_INTERVAL)
         return found
 

@@ -37,11 +37,11 @@ from tests.support.clusters import Dict, alone, cluster, free_addresses, node_of
 
 
 @pytest.fixture(autouse=True)
-def nothing_said(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def nothing_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Check that asyncio logs nothing. All tests here run in its debug mode."""
     yield
-    said = [record.getMessage() for record in caplog.records if record.name == "asyncio"]
-    assert not [text for text in said if "took" not in text]  # ignore slow callbacks: the machine may be busy
+    messages = [record.getMessage() for record in caplog.records if record.name == "asyncio"]
+    assert not [text for text in messages if "took" not in text]  # ignore slow callbacks: the machine may be busy
 
 
 @pytest.fixture

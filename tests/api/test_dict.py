@@ -45,8 +45,8 @@ from tests.support.concurrency import in_threads
 
 
 @pytest.fixture
-def d(own_or_attached: Dict) -> Dict:
-    return own_or_attached
+def d(any_dict: Dict) -> Dict:
+    return any_dict
 
 
 def exact(value: Any) -> Any:
@@ -631,7 +631,7 @@ SO_FAR = "the first 2 of the 3 entries of this call are stored"
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "message"),
     [
         (NotCommitted("no leader"), f"{SO_FAR}, and the others are not"),
         (OutcomeUnknown("no answer"), f"{SO_FAR}, and some of the others may be"),
@@ -641,7 +641,7 @@ SO_FAR = "the first 2 of the 3 entries of this call are stored"
     ],
     ids=["not committed", "unknown", "disk full", "closed", "disk"],
 )
-def test_a_large_update_in_part(error: ReplidictError, said: str) -> None:
+def test_a_large_update_in_part(error: ReplidictError, message: str) -> None:
     """If only some commands of a large update were applied, the error says how many entries are certainly stored. If
     none were, the error is unchanged (promise 3)."""
     operations = operations_of(Options(max_command_bytes=6))
@@ -654,7 +654,7 @@ def test_a_large_update_in_part(error: ReplidictError, said: str) -> None:
     next(steps)
     steps.send(1)
     kept = not isinstance(error, NotCommitted) or isinstance(error, DiskFull)
-    with pytest.raises(type(error) if kept else OutcomeUnknown, match=said):
+    with pytest.raises(type(error) if kept else OutcomeUnknown, match=message):
         steps.throw(error)
 
 

@@ -87,7 +87,7 @@ def lookups(d: Any, key: Any) -> list[Callable[[], object]]:
     ]
 
 
-def said(stored: Any, d: Any, call: Callable[[], object]) -> object:
+def outcome(stored: Any, d: Any, call: Callable[[], object]) -> object:
     """What the call returns or raises, and the content afterwards."""
     d.clear()
     d[stored] = 1
@@ -107,9 +107,9 @@ def test_as_dict_does(d: ReplicatedDict[Any, Any], stored: Any, asked: Any) -> N
             return lookups(t, asked)[number]()
 
     for number, (expected, call) in enumerate(zip(lookups(plain, asked), lookups(d, asked), strict=True)):
-        as_dict = said(stored, plain, expected)
-        assert said(stored, d, call) == as_dict
-        assert said(stored, d, partial(in_transaction, number)) == as_dict
+        as_dict = outcome(stored, plain, expected)
+        assert outcome(stored, d, call) == as_dict
+        assert outcome(stored, d, partial(in_transaction, number)) == as_dict
 
 
 @pytest.mark.parametrize(("stored", "asked"), EQUAL, ids=named)

@@ -47,8 +47,8 @@ from tests.support.state_machine import opened
 
 
 @pytest.fixture
-def d(own_or_attached: Dict) -> Dict:
-    return own_or_attached
+def d(any_dict: Dict) -> Dict:
+    return any_dict
 
 
 @pytest.fixture(scope="module")

@@ -15,12 +15,12 @@ import pytest
 from replidict import ClosedError, ReplicatedDict, StorageError
 from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
 
-PATIENCE = 60.0  # seconds
+TIMEOUT = 60.0  # seconds
 
 
 @pytest.fixture
-def alone(own_or_attached: Dict) -> Dict:
-    return own_or_attached
+def alone(any_dict: Dict) -> Dict:
+    return any_dict
 
 
 def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
@@ -28,24 +28,24 @@ def test_writes_of_one_thread_keep_their_order(alone: Dict) -> None:
     resolved. They can't be cancelled, because they may already have been sent."""
     under_way = [alone.submit(number % 10, number) for number in range(3_000)]
     assert under_way[-1].cancel() is False
-    assert [future.result(PATIENCE) for future in under_way] == list(range(1, 3_001))
+    assert [future.result(TIMEOUT) for future in under_way] == list(range(1, 3_001))
     assert alone == {number % 10: number for number in range(2_990, 3_000)}
     alone["after"] = 1
-    assert alone.submit("after", 2).result(PATIENCE) == 3_002
+    assert alone.submit("after", 2).result(TIMEOUT) == 3_002
     assert alone["after"] == 2
 
 
 @pytest.mark.parametrize("share", [False, True])
 def test_closing_waits_for_what_was_submitted(tmp_path: Path, share: bool) -> None:
     """`close` waits for submitted writes, even if the program never looks at their futures."""
-    opened = ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE, share=share)
+    opened = ReplicatedDict[int, int](tmp_path / "n", timeout=TIMEOUT, share=share)
     under_way = [opened.submit(number, number) for number in range(2_000)]
     opened.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("replidict")]
-    assert {future.exception(PATIENCE) for future in under_way} == {None}
+    assert {future.exception(TIMEOUT) for future in under_way} == {None}
     with pytest.raises(ClosedError):
         opened.submit(1, 1)
-    with ReplicatedDict[int, int](tmp_path / "n", timeout=PATIENCE) as again:
+    with ReplicatedDict[int, int](tmp_path / "n", timeout=TIMEOUT) as again:
         assert again.get(1999, linearizable=True) == 1999
         assert len(again) == 2_000
 
@@ -56,14 +56,14 @@ def test_the_end_of_a_forked_process_waits_for_what_was_submitted(tmp_path: Path
     """A child of `multiprocessing` ends without calling `atexit` functions, but still stores what it has submitted."""
 
     def work() -> None:
-        d = ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=PATIENCE)
+        d = ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=TIMEOUT)
         for number in range(500):
             d.submit(number, number)
 
     child = get_context("fork").Process(target=work)
     child.start()
     child.join()
-    with ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=PATIENCE) as d:
+    with ReplicatedDict[int, int](tmp_path / "d", share=share, timeout=TIMEOUT) as d:
         assert child.exitcode == 0 and len(d) == 500
 
 
@@ -74,8 +74,8 @@ def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share
     thread of an executor does not keep it from ending."""
 
     def work() -> None:
-        d = ReplicatedDict[str, int](tmp_path / "d", share=share, timeout=PATIENCE)
-        other = ReplicatedDict[str, int](tmp_path / "other", timeout=PATIENCE)
+        d = ReplicatedDict[str, int](tmp_path / "d", share=share, timeout=TIMEOUT)
+        other = ReplicatedDict[str, int](tmp_path / "other", timeout=TIMEOUT)
 
         def write() -> None:
             time.sleep(0.5)
@@ -90,10 +90,10 @@ def test_the_end_of_a_forked_process_waits_for_its_threads(tmp_path: Path, share
     idle: list[ThreadPoolExecutor] = []  # keeps the executor until the child has ended
     child = get_context("fork").Process(target=work)
     child.start()
-    child.join(PATIENCE)
+    child.join(TIMEOUT)
     assert child.exitcode == 0
     for name in ("d", "other"):
-        with ReplicatedDict[str, int](tmp_path / name, share=share and name == "d", timeout=PATIENCE) as d:
+        with ReplicatedDict[str, int](tmp_path / name, share=share and name == "d", timeout=TIMEOUT) as d:
             assert [*d] == ["a", "b"]
 
 
@@ -106,17 +106,17 @@ def test_a_callback_may_write_and_wait(alone: Dict) -> None:
     def write(future: Future[int]) -> None:
         written.append(alone.set("by a callback", future.result()))
         holding.set()
-        assert release.wait(PATIENCE)
+        assert release.wait(TIMEOUT)
 
     with standing_still(alone):
         alone.submit("a", 1).add_done_callback(write)
         behind = alone.submit("b", 2)
-    assert holding.wait(PATIENCE)
+    assert holding.wait(TIMEOUT)
     assert written == [3]
     assert alone.set("meanwhile", 3) == 4
     assert not behind.done()
     release.set()
-    assert behind.result(PATIENCE) == 2
+    assert behind.result(TIMEOUT) == 2
 
 
 def test_system_exit_in_a_callback_ends_nothing(alone: Dict, caplog: pytest.LogCaptureFixture) -> None:
@@ -124,7 +124,7 @@ def test_system_exit_in_a_callback_ends_nothing(alone: Dict, caplog: pytest.LogC
     with standing_still(alone):
         alone.submit("a", 1).add_done_callback(lambda _: sys.exit())
         behind = alone.submit("b", 2)
-    assert behind.result(PATIENCE) == 2
+    assert behind.result(TIMEOUT) == 2
     wait_until(lambda: "a callback of a future failed" in caplog.text, "it is logged")
 
 
@@ -152,13 +152,13 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
 
     def fail() -> None:
         begun.set()
-        go_on.wait(PATIENCE)
+        go_on.wait(TIMEOUT)
         raise StorageError("the disk is gone")
 
     alone._host.node.call(fail)
-    assert begun.wait(PATIENCE)
+    assert begun.wait(TIMEOUT)
     under_way = [alone.submit(number, number) for number in range(5)]
     go_on.set()
-    failures = [future.exception(PATIENCE) for future in under_way]
+    failures = [future.exception(TIMEOUT) for future in under_way]
     assert {type(failure) for failure in failures} == {StorageError}
     assert len({id(failure) for failure in failures}) == 5

@@ -25,7 +25,7 @@ from tests.support.line_interrupts import interrupted
 
 pytestmark = pytest.mark.slow
 
-PATIENCE = 60
+TIMEOUT = 60
 
 
 def run(program: str, *arguments: object, seconds: float = 100) -> str:
@@ -180,9 +180,9 @@ def in_the_nodes_thread(d: Dict, call: Callable[[], object]) -> object:
             return error
 
     began = time.monotonic()
-    said = d._host.node.call(attempt).result(PATIENCE)
+    result = d._host.node.call(attempt).result(TIMEOUT)
     assert time.monotonic() - began < 5, "it waited for itself"
-    return said
+    return result
 
 
 WAITING: dict[str, tuple[Callable[[Dict], object], type[ReplidictError]]] = {
@@ -237,7 +237,7 @@ def test_the_nodes_own_thread_may_read_and_submit(d: Dict) -> None:
     reads = lambda: (d["k"], len(d), list(d), d.snapshot(), d.get("x"), d.status().keys)  # noqa: E731
     assert in_the_nodes_thread(d, reads) == (1, 2, ["k", "l"], {"k": 1, "l": 2}, None, 2)
     future = in_the_nodes_thread(d, lambda: d.submit("m", 3))
-    assert isinstance(future, Future) and future.result(PATIENCE) == d.revision
+    assert isinstance(future, Future) and future.result(TIMEOUT) == d.revision
     assert d["m"] == 3
 
 
@@ -314,7 +314,7 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
     own = logging_thread.Logger("replidict.test")
     with handled_by(leave), ReplicatedDict[str, int](tmp_path) as d:
         for text in ("one", "two"):
-            d._host.node.call(partial(own.error, text)).result(PATIENCE)
+            d._host.node.call(partial(own.error, text)).result(TIMEOUT)
         wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
 
 
@@ -324,14 +324,14 @@ def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.
     let_go, handled = threading.Event(), list[str]()
 
     def hang(record: logging.LogRecord) -> None:
-        assert let_go.wait(PATIENCE)
+        assert let_go.wait(TIMEOUT)
         handled.append(record.getMessage())
 
     own = logging_thread.Logger("replidict.test")
     with handled_by(hang):
         with ReplicatedDict[str, int](tmp_path) as d:
             for number in range(10):
-                d._host.node.call(partial(own.error, str(number))).result(PATIENCE)
+                d._host.node.call(partial(own.error, str(number))).result(TIMEOUT)
         let_go.set()
         wait_until(lambda: "dropped" in "".join(handled), "it is said")
     assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
@@ -358,7 +358,7 @@ def test_a_job_that_ends_its_thread(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def leave() -> None:
         leaving.append(threading.current_thread())
-        assert let_go.wait(PATIENCE)
+        assert let_go.wait(TIMEOUT)
         raise SystemExit
 
     workers = Workers("replidict test", 1)
@@ -378,14 +378,14 @@ def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
     kept: dict[str, logging.LogRecord] = {}
 
     def keep(record: logging.LogRecord) -> None:
-        assert let_go.wait(PATIENCE)
+        assert let_go.wait(TIMEOUT)
         d["log", record.getMessage()] = record.levelname
         kept[record.getMessage()] = record
 
     with handled_by(keep):
         own = logging_thread.Logger("replidict.node.local_node")
         before = time.time()
-        d._host.node.call(lambda: own.info("a line of %s", "the node")).result(PATIENCE)
+        d._host.node.call(lambda: own.info("a line of %s", "the node")).result(TIMEOUT)
         d["k"] = 1
         after = time.time()
         let_go.set()
@@ -421,9 +421,9 @@ def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytes
 
     with lock:
         d.submit("a", 1).add_done_callback(wait)
-        assert waiting.wait(PATIENCE)
+        assert waiting.wait(TIMEOUT)
         d.close()
-    assert d._host.futures._thread.join(PATIENCE)
+    assert d._host.futures._thread.join(TIMEOUT)
 
 
 # -- the end of the main thread and of the program ------------------------------------------------------------------
@@ -487,7 +487,7 @@ def test_another_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         monkeypatch.chdir(tmp_path / "elsewhere")
         made = d.backup("backup")
         assert made.path == tmp_path / "elsewhere" / "backup" and made.path.exists()
-        with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=PATIENCE) as e:
+        with ReplicatedDict[Any, Any](tmp_path / "b", address=other, join=mine, timeout=TIMEOUT) as e:
             wait_until(lambda: len(e) == 2000, "it has the snapshot")
             e["x"] = 1
         assert str(tmp_path / "data") in repr(d)

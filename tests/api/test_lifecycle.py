@@ -475,9 +475,9 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
 
     machine = host_of(d).node.machine
     machine.readable = Overlay(machine.items, {"a": Item(b"", b"", 1, 1)})
-    said = in_child(work)
+    result = in_child(work)
     machine.readable = machine.items
-    assert said == repr((True, None, True)) and d["a"] == 1
+    assert result == repr((True, None, True)) and d["a"] == 1
 
 
 def test_a_future_of_the_parent(tmp_path: Path) -> None:
@@ -536,8 +536,8 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")
         connections = [[peer.connections for peer in host_of(node).node.engine.peers.values()] for node in nodes]
         for number in range(3):
-            said = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
-            assert said == repr((set(), [None] * 3))
+            result = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
+            assert result == repr((set(), [None] * 3))
             for node in nodes:
                 node[number] = number
         assert leader.status().is_leader and leader.status().term == term

@@ -18,8 +18,8 @@ from tests.support.clusters import QUICK, free_addresses, open_member, wait_unti
 
 
 @pytest.fixture
-def d(own_or_attached):
-    return own_or_attached
+def d(any_dict):
+    return any_dict
 
 
 def end_leases(d):

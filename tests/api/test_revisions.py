@@ -19,9 +19,9 @@ class User:
     name: str
 
 
-def test_set_if_returns_the_new_revision(own_or_attached):
+def test_set_if_returns_the_new_revision(any_dict):
     """It stores only if the key is at the revision, or absent for None. Otherwise it returns None."""
-    d = own_or_attached
+    d = any_dict
     assert d.set_if("k", "a", revision=1) is None and d.set_if("k", "a", revision=0) is None
     first = d.set_if("k", "a", revision=None, ttl=900)
     assert d.versioned("k") == ("a", first) and 0 < d.ttl("k") <= 901
@@ -42,9 +42,9 @@ def test_set_if_takes_a_lease_and_a_fence(d):
     assert d == {}
 
 
-def test_delete_with_a_revision(own_or_attached):
+def test_delete_with_a_revision(any_dict):
     """A key that was written again stays, even if it has the same value."""
-    d = own_or_attached
+    d = any_dict
     first, second = d.set("k", "a"), d.set("k", "a")
     assert d.delete("k", revision=first) is False and d.delete("k", revision=0) is False and "k" in d
     assert d.delete("k", revision=second) is True and "k" not in d
@@ -61,9 +61,9 @@ def test_an_invalid_revision_is_refused(d, wrong):
     assert d == {"k": "a"}
 
 
-def test_a_versioned_scan(own_or_attached):
+def test_a_versioned_scan(any_dict):
     """Each value comes with its revision and its ttl, page by page."""
-    d = own_or_attached
+    d = any_dict
     a, b = d.set("p/a", 1), d.set("p/b", 2, ttl=900)
     d["q"] = 3
     found = d.scan("p/", versioned=True)
@@ -87,9 +87,9 @@ def test_a_scan_does_not_mix_a_value_with_a_later_ttl(d, monkeypatch):
     assert (found.value, found.ttl) == ("permanent", None)
 
 
-def test_versioned_in_a_transaction(own_or_attached):
+def test_versioned_in_a_transaction(any_dict):
     """It is a read like any other. A value that the transaction itself has stored has no revision yet."""
-    d = own_or_attached
+    d = any_dict
     revision = d.set("k", "a", ttl=900)
     with d.transaction() as t:
         assert t.versioned("k") == ("a", revision) and 0 < t.versioned("k").ttl <= 901

@@ -42,9 +42,9 @@ T = Transaction[Any, Any]
 
 
 @pytest.fixture
-def d(own_or_attached: Dict) -> Dict:
-    own_or_attached.update({"a": 1, "b": 2})
-    return own_or_attached
+def d(any_dict: Dict) -> Dict:
+    any_dict.update({"a": 1, "b": 2})
+    return any_dict
 
 
 def transact(face: str, d: Dict, body: Callable[[T], Any], timeout: float) -> Any:

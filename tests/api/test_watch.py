@@ -18,13 +18,13 @@ from replidict.api.watch import ANY
 from tests.support.clusters import Dict, wait_until
 from tests.support.concurrency import in_child, raised_by
 
-PATIENCE = 60.0  # seconds
+TIMEOUT = 60.0  # seconds
 FORGETFUL = Options(history_entries=10)
 
 
 @pytest.fixture
-def d(own_or_attached: Dict) -> Dict:
-    return own_or_attached
+def d(any_dict: Dict) -> Dict:
+    return any_dict
 
 
 def rest(watch: Watch[Any, Any]) -> list[Change[Any, Any]]:
@@ -129,7 +129,7 @@ def test_next_waits_for_a_change_and_no_longer(d: Dict) -> None:
     with d.watch("k") as watch:
         assert watch.next(0.01) is None
         threading.Timer(0.05, d.set, ("k", 1)).start()
-        change = watch.next(PATIENCE)
+        change = watch.next(TIMEOUT)
         assert change is not None and change.events[0].value == 1
         for wrong in (-1, "1", True, float("nan")):
             with pytest.raises(ValueError, match="timeout"):
@@ -194,7 +194,7 @@ def test_closing_a_watch_ends_it(d: Dict) -> None:
     thread.start()
     wait_until(lambda: bool(found), "the iteration has begun")
     watch.close()
-    thread.join(PATIENCE)
+    thread.join(TIMEOUT)
     assert len(found) == 1
     assert list(watch) == []
     with pytest.raises(ClosedError, match="watch is closed"):
@@ -212,7 +212,7 @@ def test_closing_the_dict_ends_watches(tmp_path: Path) -> None:
         reading: list[Future[Any]] = [pool.submit(watch.next), pool.submit(lambda: list(other))]
         wait(reading, 0.05)  # until both are waiting
         d.close()
-        assert [type(each.exception(PATIENCE)) for each in reading] == [ClosedError] * 2
+        assert [type(each.exception(TIMEOUT)) for each in reading] == [ClosedError] * 2
     for read in (watch.next, lambda: next(other), d.watch):
         with pytest.raises(ClosedError, match="ReplicatedDict is closed"):
             read()
@@ -246,7 +246,7 @@ def test_a_signal_handler_may_close_what_waits(d: Dict) -> None:
 
     def handle(*_: object) -> None:
         with d.watch(snapshot=True) as other:
-            assert other.next(PATIENCE) is not None
+            assert other.next(TIMEOUT) is not None
         watch.close()
 
     before = signal.signal(signal.SIGALRM, handle)
@@ -262,7 +262,7 @@ def test_a_forked_child_has_no_watch(d: Dict) -> None:
     with d.watch() as watch:
         assert in_child(lambda: raised_by(lambda: list(watch))) == repr(ClosedError)
         d["a"] = 1
-        assert watch.next(PATIENCE) is not None
+        assert watch.next(TIMEOUT) is not None
 
 
 def test_a_slow_watcher_gets_history_lost(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import sys
 import time
 
 from replidict import ReplicatedDict
-from tests.chaos.work import PATIENCE, Work, add_keys, count_up
+from tests.chaos.work import TIMEOUT, Work, add_keys, count_up
 
 EPOCH = 4.0
 """Seconds after which the clients move on to new registers, which keeps the histories short."""
@@ -47,7 +47,7 @@ def hold(work: Work) -> None:
 
 
 def main(addresses: str, journals: str, name: str) -> None:
-    with ReplicatedDict.connect(addresses, secret=os.environ["REPLIDICT_SECRET"], timeout=PATIENCE) as d:
+    with ReplicatedDict.connect(addresses, secret=os.environ["REPLIDICT_SECRET"], timeout=TIMEOUT) as d:
         work = Work(d, journals, name)
         watch = d.watch("n")
         work.start(Work.follow, "n", watch, watcher=True)

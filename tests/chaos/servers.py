@@ -21,7 +21,7 @@ from replidict import ReplicatedDict
 from tests.chaos.account import Account
 from tests.chaos.shared import QUICK, check
 from tests.chaos.work import read
-from tests.chaos.workers import PATIENCE, Clients, HostOfWorkers
+from tests.chaos.workers import TIMEOUT, Clients, HostOfWorkers
 from tests.support.clusters import wait_until
 from tests.support.processes import ROOT, own_addresses
 
@@ -82,7 +82,7 @@ def _serve(
         how = (signal.SIGTERM, False)
     try:
         host.start([named.get(word, word) for word in SERVERS[name]], durability="process")
-        wait_until(lambda: "value" in host.ask("/held"), f"{name} serves", PATIENCE)
+        wait_until(lambda: "value" in host.ask("/held"), f"{name} serves", TIMEOUT)
         with Clients([host], 6, 0.02) as load:
             account = load.account
             while account.elapsed < seconds:
@@ -155,12 +155,12 @@ def _celery(root: Path, seconds: float) -> dict[str, Any]:
         celery = subprocess.Popen([*command, "--max-tasks-per-child", "50"], stdout=log, stderr=log, **how)
     try:
         with subprocess.Popen([sys.executable, "-c", SEND, str(seconds)], **how) as sending:
-            wait_until(lambda: any(journals.iterdir()), "a task runs", PATIENCE)
+            wait_until(lambda: any(journals.iterdir()), "a task runs", TIMEOUT)
             sending.wait()
     finally:
         celery.terminate()
         try:
-            celery.wait(PATIENCE)
+            celery.wait(TIMEOUT)
         finally:
             celery.kill()
     with ReplicatedDict[str, int](root / "d", options=QUICK) as d:

@@ -29,7 +29,7 @@ from tests.support.clusters import QUICK, wait_until
 from tests.support.processes import ROOT
 from tests.support.share import is_alive, is_free, kill_node, node_processes
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """Timeout in seconds for steps that are quick unless the machine is busy."""
 
 MOST = 6
@@ -91,7 +91,7 @@ class Programs:
     def _grow(self, by: Callable[[], object]) -> None:
         before = len(self.alive())
         by()
-        wait_until(lambda: len(self.alive()) > before, "one more program writes", PATIENCE)
+        wait_until(lambda: len(self.alive()) > before, "one more program writes", TIMEOUT)
 
     def start(self) -> None:
         command = [sys.executable, "-m", work.__name__, str(self.path), str(self.journals)]
@@ -105,7 +105,7 @@ class Programs:
         for pid in pids:
             self.dead[pid] = time.monotonic()
             os.kill(pid, how)
-        wait_until(lambda: not any(map(is_alive, pids)), f"{pids} have ended", PATIENCE)
+        wait_until(lambda: not any(map(is_alive, pids)), f"{pids} have ended", TIMEOUT)
 
     def _kill_node(self) -> None:
         kill_node(self.path)
@@ -119,10 +119,10 @@ class Programs:
         """Stop all programs. Returns the time when they had ended, and the time when the node process and its files
         were gone."""
         # A killed node process leaves its socket behind until the next one starts, so wait for that.
-        wait_until(lambda: bool(node_processes(self.path)), "the node runs again", PATIENCE)
+        wait_until(lambda: bool(node_processes(self.path)), "the node runs again", TIMEOUT)
         self._end(self.alive(), how)
         since = time.monotonic()
-        wait_until(lambda: is_free(self.path), "nothing is left", PATIENCE)
+        wait_until(lambda: is_free(self.path), "nothing is left", TIMEOUT)
         return since, time.monotonic()
 
     def close(self) -> None:

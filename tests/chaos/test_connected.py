@@ -13,7 +13,7 @@ from tests.chaos.account import Account
 from tests.chaos.connected import check, run
 from tests.chaos.servers import WSGI
 from tests.chaos.work import Call, Journals, Note
-from tests.chaos.workers import PATIENCE, Clients, HostOfWorkers
+from tests.chaos.workers import TIMEOUT, Clients, HostOfWorkers
 from tests.support.clusters import wait_until
 from tests.support.namespaces import skip_without_namespaces
 from tests.support.processes import leader, own_addresses, processes, start_all
@@ -37,10 +37,10 @@ def test_gunicorn(tmp_path, preload):
     view goes back, and the server stops when it is told to."""
     with processes(tmp_path) as nodes:
         addresses = [node.address for node in nodes]
-        host = HostOfWorkers(tmp_path, 0, own_addresses(1)[0], connect=addresses, timeout=PATIENCE)
+        host = HostOfWorkers(tmp_path, 0, own_addresses(1)[0], connect=addresses, timeout=TIMEOUT)
         try:
             host.start([sys.executable, "-m", "gunicorn", "--workers", "2", "--bind", host.address, *preload, WSGI])
-            wait_until(lambda: "value" in host.ask("/held"), "gunicorn serves", PATIENCE)
+            wait_until(lambda: "value" in host.ask("/held"), "gunicorn serves", TIMEOUT)
             with Clients([host], 4, 0.02) as load:
                 served = load.served[0]
 
@@ -57,7 +57,7 @@ def test_gunicorn(tmp_path, preload):
         finally:
             host.close()
         start_all(nodes)
-        with ReplicatedDict.connect(addresses, timeout=PATIENCE) as d:
+        with ReplicatedDict.connect(addresses, timeout=TIMEOUT) as d:
             d.barrier()
             found = load.check(dict(d.items()))
     assert load.account.violations == [] and set(load.account.errors) <= {"Died", "LockLost"}

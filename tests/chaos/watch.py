@@ -174,9 +174,9 @@ class HttpFollower(Wanderer):
 
     def _read(self, stream: Stream, feed: Feed) -> str | None:
         with suppress(OSError, ValueError):  # the node died in the middle of an event
-            while (said := stream.event()) is not None:
-                name, data = said
-                assert name == "message", said
+            while (event := stream.event()) is not None:
+                name, data = event
+                assert name == "message", event
                 events = [[each["kind"], each["key"], each.get("value"), each["previous"]] for each in data["events"]]
                 feed.changes.append((data["revision"], "changes", events))
                 self._latest = data["revision"]

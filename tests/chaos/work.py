@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from replidict import Change, ClosedError, NotCommitted, Options, ReplicatedDict, ReplidictError
 from replidict.api.watch import Watch
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """How long `Work.stop` waits for the loops to end, in seconds."""
 
 
@@ -77,7 +77,7 @@ class Work:
         """Stop the watchers, or all other loops. Returns a message for each thread that does not end."""
         event, threads = (self.over, self._watchers) if watchers else (self.stopping, self._loops)
         event.set()
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         for thread in threads:
             thread.join(max(deadline - time.monotonic(), 0))
         return [f"{thread.name} in process {self.name} does not end" for thread in threads if thread.is_alive()]
@@ -168,7 +168,7 @@ def program(path: str, journals: str) -> None:
         work.start(count_up)
         return work
 
-    with ReplicatedDict[Any, Any](path, share=True, timeout=PATIENCE, options=Options(durability="process")) as d:
+    with ReplicatedDict[Any, Any](path, share=True, timeout=TIMEOUT, options=Options(durability="process")) as d:
         work = begin()
         while (received := signal.sigwait(signals)) != END:
             if received == CHILD_DIED:

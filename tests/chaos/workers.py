@@ -30,7 +30,7 @@ from tests.support.clusters import credentials, wait_until
 from tests.support.processes import ROOT, own_addresses, state_of
 from tests.support.share import is_alive, is_free, kill_node, node_processes
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 """Timeout in seconds for steps that are quick unless the machine is busy."""
 
 GONE_WITHIN = 5.0
@@ -63,7 +63,7 @@ class HostOfWorkers:
     def ask(self, path: str, **arguments: object) -> dict[str, Any]:
         """Send a request and return the answer. Its `error` is "Refused" if the connection was refused, and "Died" if
         it was lost later."""
-        connection = http.client.HTTPConnection(self.address, timeout=PATIENCE)
+        connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT)
         try:
             connection.connect()
         except OSError:
@@ -77,11 +77,11 @@ class HostOfWorkers:
         finally:
             connection.close()
         if response.status == 200:
-            said: dict[str, Any] = json.loads(text)
-            self.pids.add(said["pid"])
+            reply: dict[str, Any] = json.loads(text)
+            self.pids.add(reply["pid"])
         else:
-            said = {"error": f"status {response.status}", "text": text.decode(errors="replace")[:300]}
-        return {"error": "Died"} if "error" in said and self._interrupted else said
+            reply = {"error": f"status {response.status}", "text": text.decode(errors="replace")[:300]}
+        return {"error": "Died"} if "error" in reply and self._interrupted else reply
 
     def kill_worker(self, rng: random.Random) -> int:
         """Kill a random worker that has answered a request, with SIGKILL. Returns its pid."""
@@ -91,7 +91,7 @@ class HostOfWorkers:
             found[:] = [pid for pid in sorted(self.pids) if is_alive(pid)]
             return bool(found)
 
-        wait_until(somebody, f"a worker of host {self.number} serves", PATIENCE)
+        wait_until(somebody, f"a worker of host {self.number} serves", TIMEOUT)
         os.kill(pid := rng.choice(found), signal.SIGKILL)
         return pid
 
@@ -116,7 +116,7 @@ class HostOfWorkers:
         """Wait until no worker is still busy with a request that it has answered. uWSGI calls `exit` in its signal
         handler, which deadlocks if the signal has interrupted `free`."""
         workers = [Path(f"/proc/{pid}") for pid in self.pids]
-        wait_until(lambda: set(map(state_of, workers)) <= set("SZ"), "the workers are idle", PATIENCE)
+        wait_until(lambda: set(map(state_of, workers)) <= set("SZ"), "the workers are idle", TIMEOUT)
 
     def close(self) -> None:
         """Stop the server if it is still running."""
@@ -128,7 +128,7 @@ class HostOfWorkers:
         """Wait until the server has ended, and return its exit status. If that takes too long, kill it."""
         assert self._server is not None
         try:
-            return self._server.wait(PATIENCE)
+            return self._server.wait(TIMEOUT)
         except subprocess.TimeoutExpired:
             self._server.kill()
             return self._server.wait()
@@ -156,30 +156,30 @@ class Clients(Loops):
         for number in self.rounds(pause):
             begun, adds = time.monotonic(), client > 0 and number % 2 == 0
             if adds:
-                said = host.ask("/add", key=(key := f"a{host.number}.{client}-{number}"), value=number)
+                reply = host.ask("/add", key=(key := f"a{host.number}.{client}-{number}"), value=number)
             else:
-                said = host.ask("/count" if client else "/locked", key=(key := "n" if client else "m"))
-            if "pid" in said:
-                self._latest[said["pid"]] = said
-                account.violations.extend(said["wrong"])
-            if "error" in said:
-                account.note_error(said["error"], said.get("text", ""), (*UNKNOWN, "NotCommitted", "Refused"))
+                reply = host.ask("/count" if client else "/locked", key=(key := "n" if client else "m"))
+            if "pid" in reply:
+                self._latest[reply["pid"]] = reply
+                account.violations.extend(reply["wrong"])
+            if "error" in reply:
+                account.note_error(reply["error"], reply.get("text", ""), (*UNKNOWN, "NotCommitted", "Refused"))
             else:
-                self.served[host.number].append((said["pid"], begun, time.monotonic()))
+                self.served[host.number].append((reply["pid"], begun, time.monotonic()))
             # There is no value if the request failed, or if the lock was taken.
-            if said.get("value") is not None or said.get("error") in UNKNOWN:
+            if reply.get("value") is not None or reply.get("error") in UNKNOWN:
                 if adds:
-                    account.note_add(key, number, said.get("value"))
+                    account.note_add(key, number, reply.get("value"))
                 else:
-                    account.note_increment(key, said.get("value"))
+                    account.note_increment(key, reply.get("value"))
 
     def check(self, content: dict[str, Any]) -> dict[str, Any]:
         """Check the dict's final content against the answers, and return the figures."""
         return {
             **self.account.check(content, "n", "m"),
             "an answer": distribution(ended - begun for each in self.served.values() for _, begun, ended in each),
-            "changes watched": sum(said["changes"] for said in self._latest.values()),
-            "watches begun anew": sum(said["lost"] for said in self._latest.values()),
+            "changes watched": sum(reply["changes"] for reply in self._latest.values()),
+            "watches begun anew": sum(reply["lost"] for reply in self._latest.values()),
         }
 
 
@@ -222,7 +222,7 @@ def hosts_of_workers(root: Path, workers: int) -> Iterator[list[HostOfWorkers]]:
             host.start([*command, "tests.support.worker_application:app"], log_retain=500)
         try:
             for host in hosts:
-                wait_until(lambda host=host: "value" in host.ask("/held"), f"host {host.number} serves", PATIENCE)  # type: ignore[misc]
+                wait_until(lambda host=host: "value" in host.ask("/held"), f"host {host.number} serves", TIMEOUT)  # type: ignore[misc]
             yield hosts
         except BaseException:
             for host in hosts:
@@ -248,7 +248,7 @@ def run(
             account.say("the load ends")
         account.say("every request has its answer")
         # The locks of killed workers are released when their ttl of two seconds ends.
-        wait_until(lambda: hosts[0].ask("/held").get("value") == 0, "no lock is held and no lease is open", PATIENCE)
+        wait_until(lambda: hosts[0].ask("/held").get("value") == 0, "no lock is held and no lease is open", TIMEOUT)
         account.say("nothing is held")
         for host in hosts:
             account.violations += host.end()
@@ -265,7 +265,7 @@ def final(hosts: list[HostOfWorkers], account: Account) -> dict[str, Any]:
     """Open the hosts' directories in this process after the workers have ended. Check that they are equal, and return
     their content."""
     with ExitStack() as stack:
-        dicts = [stack.enter_context(ReplicatedDict[str, Any](**host.config, timeout=PATIENCE)) for host in hosts]
+        dicts = [stack.enter_context(ReplicatedDict[str, Any](**host.config, timeout=TIMEOUT)) for host in hosts]
         for d in dicts:
             d.barrier()
             if d.locks() or d.status().leases:

@@ -266,8 +266,8 @@ def test_text_is_utf8_in_a_latin1_locale(nodes: list[Dict], tmp_path: Path) -> N
     latin1 = f"LOCPATH={tmp_path} LC_ALL=en_US replidict"
     assert shell(nodes[0], f"{latin1} set é ü€").returncode == 0
     assert nodes[0].get("é", linearizable=True) == "ü€"
-    for line, said in (("get é", "ü€\n"), ("get é --raw", "ü€"), ("keys", "é\n")):
-        assert shell(nodes[0], f"{latin1} {line}").stdout == said, line
+    for line, output in (("get é", "ü€\n"), ("get é --raw", "ü€"), ("keys", "é\n")):
+        assert shell(nodes[0], f"{latin1} {line}").stdout == output, line
     assert "there is no key 'ö'" in shell(nodes[0], f"{latin1} get ö").stderr
 
 
@@ -329,11 +329,11 @@ def test_control_characters_stay_off_the_terminal(nodes: list[Dict]) -> None:
     for key in (f"{KEY}{ESCAPES}\n", "plain"):
         subprocess.run([COMMAND, "get", key], stdout=theirs, env=settings, check=True)
     os.close(theirs)
-    said = b""
-    while not said.endswith(b"lines\r\n"):
-        said += os.read(ours, 10_000)
+    output = b""
+    while not output.endswith(b"lines\r\n"):
+        output += os.read(ours, 10_000)
     os.close(ours)
-    assert said == repr(f"a{ESCAPES}").encode() + b"\r\ntwo\r\n\tlines\r\n"
+    assert output == repr(f"a{ESCAPES}").encode() + b"\r\ntwo\r\n\tlines\r\n"
 
 
 # -- the cluster ------------------------------------------------------------------------------------------------------
@@ -388,13 +388,13 @@ def test_json_of_changes(nodes: list[Dict], tmp_path: Path) -> None:
     assert json.loads(out(nodes[0], "transfer", to, "--json")) == {"done": True, "leader": to}
     out(nodes[0], "backup", tmp_path / "b")
     restored = tmp_path / "r"
-    said = json.loads(out("", "restore", tmp_path / "b", restored, "--address", new, "--json"))
-    assert said == {"done": True, "path": str(restored), "address": new}
+    output = json.loads(out("", "restore", tmp_path / "b", restored, "--address", new, "--json"))
+    assert output == {"done": True, "path": str(restored), "address": new}
     with ReplicatedDict[str, Any](restored, address=new, timeout=30) as opened:
         opened.barrier()
-    said = json.loads(out("", "recover", restored, "--yes", "--json"))
+    output = json.loads(out("", "recover", restored, "--yes", "--json"))
     who = json.loads(out("", "inspect", restored, "--json"))
-    assert said == {
+    assert output == {
         "done": True, "path": str(restored), "certain": True, "address": new,
         "cluster_id": who["cluster_id"], "node_id": who["node_id"],
     }  # fmt: skip
@@ -408,10 +408,10 @@ def interrupted(*arguments: str, when: Callable[[], object]) -> tuple[int, str]:
         try:
             when()
             process.send_signal(signal.SIGINT)
-            _, said = process.communicate(timeout=60)
+            _, output = process.communicate(timeout=60)
         finally:
             process.kill()
-    return process.returncode, said
+    return process.returncode, output
 
 
 def test_ctrl_c(tmp_path: Path) -> None:
@@ -422,17 +422,17 @@ def test_ctrl_c(tmp_path: Path) -> None:
         with ReplicatedDict[str, Any](tmp_path / "2", address=second, join=first, options=patient, timeout=30):
             wait_until(lambda: all(each.voter for each in leader.members()), "the other one votes")
         before = leader.status().log_entries
-        status, said = interrupted(
+        status, output = interrupted(
             "set", "k", "v", "--node", first,
             when=lambda: wait_until(lambda: leader.status().log_entries > before, "it is in the log"),
         )  # fmt: skip
-        assert (status, "it may still take effect" in said) == (4, True), said
+        assert (status, "it may still take effect" in output) == (4, True), output
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         kept: list[socket.socket] = []
-        status, said = interrupted("set", "k", "v", "--node", address, when=lambda: kept.append(silent.accept()[0]))
+        status, output = interrupted("set", "k", "v", "--node", address, when=lambda: kept.append(silent.accept()[0]))
         kept[0].close()
-    assert (status, said) == (130, "Error: interrupted\n")
+    assert (status, output) == (130, "Error: interrupted\n")
 
 
 def test_another_service_at_the_address() -> None:
@@ -516,10 +516,10 @@ def test_backup_and_restore(nodes: list[Dict], tmp_path: Path) -> None:
     """`backup` writes a node's state to a local file that only this user can read, and `restore` founds a new cluster
     from it. `backup` never replaces a file. If it fails, it leaves nothing behind."""
     nodes[0][KEY] = os.urandom(1_000_000)
-    said = json.loads(out(nodes[0], "backup", tmp_path / "b", "--json"))
-    assert said == {
+    output = json.loads(out(nodes[0], "backup", tmp_path / "b", "--json"))
+    assert output == {
         "path": str(tmp_path / "b"), "revision": nodes[0].revision, "keys": 1,
-        "index": said["index"], "size": (tmp_path / "b").stat().st_size,
+        "index": output["index"], "size": (tmp_path / "b").stat().st_size,
     }  # fmt: skip
     assert (tmp_path / "b").stat().st_mode & 0o077 == 0
     assert "never replaces" in run(nodes[0], "backup", tmp_path / "b").stderr
@@ -600,22 +600,22 @@ def test_progress_on_a_terminal_only(nodes: list[Dict], tmp_path: Path) -> None:
 def test_bench(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch) -> None:
     """`bench` measures each operation with one connection and with several, and leaves no keys behind."""
     monkeypatch.setattr(command_cluster, "KEYS", 5)
-    said = json.loads(out(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json"))
-    assert [(each["operation"], each["connections"]) for each in said["results"]] == [
+    output = json.loads(out(nodes[0], "bench", "--seconds", "0.1", "--connections", "3", "--size", "10", "--json"))
+    assert [(each["operation"], each["connections"]) for each in output["results"]] == [
         (name, count) for name in ("set", "get", "get --local") for count in (1, 3)
     ]
-    assert all(each["per_second"] > 0 and each["p50_ms"] <= each["longest_ms"] for each in said["results"])
+    assert all(each["per_second"] > 0 and each["p50_ms"] <= each["longest_ms"] for each in output["results"])
     assert nodes[0].snapshot() == {}
 
 
 def test_bench_that_is_interrupted_leaves_nothing(nodes: list[Dict]) -> None:
     """If `bench` is interrupted with Ctrl-C, it still removes its keys, and the exit status is 130."""
     before = nodes[0].snapshot()
-    status, said = interrupted(
+    status, output = interrupted(
         "bench", "--seconds", "60", "--node", str(nodes[0].status().address),
         when=lambda: wait_until(lambda: len(nodes[0]) > len(before), "it has written a key"),
     )  # fmt: skip
-    assert (status, said) == (130, "Error: interrupted\n")
+    assert (status, output) == (130, "Error: interrupted\n")
     nodes[0].barrier()
     assert nodes[0].snapshot() == before
 

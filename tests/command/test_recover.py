@@ -170,12 +170,12 @@ def test_it_says_what_may_be_lost(disks: list[Path], named: list[int], says: str
 
 def verdict(*disks: Path) -> str:
     """Return what `recover` says about lost writes."""
-    said = " ".join(recover(*disks, answer="n\n").output.split())
-    assert "Continue with" in said
+    output = " ".join(recover(*disks, answer="n\n").output.split())
+    assert "Continue with" in output
     for words in (INTACT, "or the members changed after", "LOST"):
-        if words in said:
+        if words in output:
             return words
-    raise AssertionError(said)
+    raise AssertionError(output)
 
 
 def test_members_may_have_changed_unheard(disks: list[Path], addresses: list[str]) -> None:
@@ -274,8 +274,8 @@ def test_that_it_was_recovered_is_kept(disks: list[Path], addresses: list[str], 
     assert shown.exit_code == 0 and re.search(rf"recovered .* from the cluster {old}: .*{may}", shown.output)
     again = recover(disks[1], "--yes")
     assert re.search(rf"{disks[1]} was itself recovered on .* from the cluster {old}: .*{may}", again.output)
-    said = json.loads(inspect(disks[1], "--json").output)["recovered"]
-    assert said["cluster_id"] != old and said["certain"] == bool(others)
+    output = json.loads(inspect(disks[1], "--json").output)["recovered"]
+    assert output["cluster_id"] != old and output["certain"] == bool(others)
 
 
 def test_the_furthest_must_be_named_first(disks: list[Path]) -> None:

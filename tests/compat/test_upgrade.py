@@ -230,13 +230,13 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
     upgrade(nodes[1], kill=False)
     for tree in (ROOT, old_release.sources(PREVIOUS)):
         for node in nodes:
-            said = [
+            lines = [
                 command(tree, node, *arguments)
                 for arguments in (["status"], ["members"], ["set", "k", "v", "--ttl", "900"], ["get", "k"])
             ]
-            assert [each.returncode for each in said] == [0] * 4, said
-            assert f"level {LEVEL - 1}" in said[0].stdout and PREVIOUS in said[1].stdout
-            assert str(nodes[0].address) in said[1].stdout and str(nodes[1].address) in said[1].stdout
+            assert [each.returncode for each in lines] == [0] * 4, lines
+            assert f"level {LEVEL - 1}" in lines[0].stdout and PREVIOUS in lines[1].stdout
+            assert str(nodes[0].address) in lines[1].stdout and str(nodes[1].address) in lines[1].stdout
             assert nodes[1].do("ttl", "k") > 800
 
 

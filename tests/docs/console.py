@@ -29,7 +29,7 @@ OWN_PORTS = range(32_000, 32_768)
 """No other test uses these ports, so the port of a stopped node stays free."""
 LOOKS = re.compile(r"replidict (status|members|get|keys|locks)\b|curl (?!.*-X)|grep ")
 """Commands that change nothing. They are repeated until they print what is expected, as a user would do."""
-PATIENCE = 60.0  # how long they are repeated, in seconds
+TIMEOUT = 60.0  # how long they are repeated, in seconds
 MARK = "--- done ---"
 
 _VOLATILE = [
@@ -95,15 +95,15 @@ class Shell:
         self._process.stdin.write(
             f"{{ {command}\n}} </dev/null 2>&1; s=$?; printf '\\n{MARK}\\n'; (exit $s)\n".encode()
         )
-        said, deadline = b"", time.monotonic() + 120
+        output, deadline = b"", time.monotonic() + 120
         with selectors.DefaultSelector() as selector:
             selector.register(self._process.stdout, selectors.EVENT_READ)
-            while not said.endswith(f"\n{MARK}\n".encode()):
-                assert selector.select(deadline - time.monotonic()), f"{command}: still going on, after {said.decode()}"
+            while not output.endswith(f"\n{MARK}\n".encode()):
+                assert selector.select(deadline - time.monotonic()), f"{command}: timed out after {output.decode()}"
                 piece = os.read(self._process.stdout.fileno(), 65536)
-                assert piece, f"the shell ended: {said.decode()}"
-                said += piece
-        text = said.decode().removesuffix(f"\n{MARK}\n")
+                assert piece, f"the shell ended: {output.decode()}"
+                output += piece
+        text = output.decode().removesuffix(f"\n{MARK}\n")
         text = re.sub(r"^bash: line \d+: +\d+ (Killed|Terminated).*\n", "", text, flags=re.MULTILINE)
         text = re.sub("|".join(self._back) or "(?!)", lambda port: self._back[port[0]], text)
         return text if not text or text.endswith("\n") else text + "\n"
@@ -136,11 +136,11 @@ def form(text: str) -> list[str]:
 def perform(bash: Shell, step: Step) -> str:
     """Run the command of a step, and return its output. If it changes nothing, repeat it until the output is as
     expected."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while True:
-        said = bash.run(step.command)
-        if form(said) == form(step.expected) or not LOOKS.match(step.command) or time.monotonic() > deadline:
-            return said
+        output = bash.run(step.command)
+        if form(output) == form(step.expected) or not LOOKS.match(step.command) or time.monotonic() > deadline:
+            return output
         time.sleep(0.2)
 
 
@@ -150,9 +150,9 @@ def check(path: Path, directory: Path) -> None:
     steps = steps_of(page)
     with closing(Shell(directory, free_ports(" ".join(step.command for step in steps)))) as bash:
         for step in steps:
-            said = perform(bash, step)
+            output = perform(bash, step)
             line = page.count("\n", 0, step.start)
-            assert form(said) == form(step.expected), f"{path.name}:{line}: $ {step.command}\n{said}"
+            assert form(output) == form(step.expected), f"{path.name}:{line}: $ {step.command}\n{output}"
 
 
 def rewrite(path: Path) -> None:
@@ -165,8 +165,8 @@ def rewrite(path: Path) -> None:
             print("$", step.command, file=sys.stderr)
             if LOOKS.match(step.command):
                 time.sleep(3)  # the output to wait for is not known yet, so give the nodes some time
-            said = bash.run(step.command)
-            pieces += [page[at : step.start], step.expected if form(said) == form(step.expected) else said]
+            output = bash.run(step.command)
+            pieces += [page[at : step.start], step.expected if form(output) == form(step.expected) else output]
             at = step.end
     path.write_text("".join(pieces) + page[at:])
 

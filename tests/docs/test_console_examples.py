@@ -40,8 +40,8 @@ def test_the_readme_can_be_pasted(tmp_path: Path) -> None:
 def test_every_command_is_documented() -> None:
     """docs/command.md has an example for every subcommand, and explains every exit status."""
     page = (ROOT / "docs" / "command.md").read_text()
-    said = " ".join(step.command for step in steps_of(page))
-    assert [name for name in main.commands if not re.search(rf"replidict {name}\b", said)] == []
+    commands = " ".join(step.command for step in steps_of(page))
+    assert [name for name in main.commands if not re.search(rf"replidict {name}\b", commands)] == []
     assert re.findall(r"^\| (\d) \|", page, re.MULTILINE) == [str(status) for status in range(9)]
 
 

@@ -106,11 +106,11 @@ def test_an_example_runs(example: doctest.DocTest, tmp_path: Path, monkeypatch: 
     for each in example.examples:
         each.source = LOOPBACK.sub(lambda address: free[address[0]], each.source)
         each.want = LOOPBACK.sub(lambda address: free[address[0]], each.want)
-    said: list[str] = []
+    report: list[str] = []
     with ReplicatedDict[Any, Any]("d") as d:
         example.globs = {"d": d, "ReplicatedDict": ReplicatedDict}
-        failures, _ = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS).run(example, out=said.append)
-    assert not failures, "".join(said)
+        failures, _ = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS).run(example, out=report.append)
+    assert not failures, "".join(report)
 
 
 def test_every_method_is_shown() -> None:
@@ -144,21 +144,21 @@ def test_a_docstring_begins_with_a_sentence(name: str) -> None:
 @pytest.mark.parametrize("name", [name for name, each in METHODS.items() if inspect.isfunction(each)])
 def test_a_method_says_what_goes_in_and_out(name: str) -> None:
     """A docstring explains all parameters in order, the errors, and the result unless the first line does."""
-    method, said = METHODS[name], sections_of(METHODS[name])
-    assert named_in(said.get("Args", "")) == arguments_of(method)
-    begins = re.search(r"\breturn\b", said[""].strip().split("\n")[0], re.IGNORECASE)
-    assert inspect.signature(method).return_annotation == "None" or "Returns" in said or begins
-    assert ("Raises" in said) == (name not in NEVER_RAISES)
-    errors = named_in(said.get("Raises", ""))
+    method, sections = METHODS[name], sections_of(METHODS[name])
+    assert named_in(sections.get("Args", "")) == arguments_of(method)
+    begins = re.search(r"\breturn\b", sections[""].strip().split("\n")[0], re.IGNORECASE)
+    assert inspect.signature(method).return_annotation == "None" or "Returns" in sections or begins
+    assert ("Raises" in sections) == (name not in NEVER_RAISES)
+    errors = named_in(sections.get("Raises", ""))
     assert [each for each in errors if not hasattr(replidict, each) and not hasattr(builtins, each)] == []
 
 
 def test_the_constructors_are_explained() -> None:
     """The docstrings of the constructors explain all arguments and the errors, and have an example."""
     for kind in (ReplicatedDict, replidict.TLS):
-        said = sections_of(kind)
-        assert named_in(said["Args"]) == arguments_of(kind)
-        assert {"Raises", "Example"} <= set(said)
+        sections = sections_of(kind)
+        assert named_in(sections["Args"]) == arguments_of(kind)
+        assert {"Raises", "Example"} <= set(sections)
 
 
 def definition_of(name: str) -> ast.ClassDef:
@@ -176,8 +176,8 @@ def test_each_field_is_explained(name: str) -> None:
     """Each field of a public record is explained, by its own docstring or in the section "Attributes" or "Args"."""
     kind: Any = CLASSES[name]
     wanted = [each.name for each in fields(kind)] if is_dataclass(kind) else list(kind._fields)
-    said = sections_of(kind)
-    told = set(named_in(said.get("Attributes", said.get("Args", ""))))
+    sections = sections_of(kind)
+    told = set(named_in(sections.get("Attributes", sections.get("Args", ""))))
     body = definition_of(name).body
     for field, text in pairwise(body):
         if isinstance(field, ast.AnnAssign) and isinstance(text, ast.Expr) and isinstance(text.value, ast.Constant):
@@ -212,11 +212,11 @@ def test_an_example_with_await_runs(example: doctest.DocTest, tmp_path: Path, mo
             names = {"a": a, "replidict": replidict}
             for each in example.examples:
                 code = compile(each.source, example.name, "single", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-                with redirect_stdout(io.StringIO()) as said:
+                with redirect_stdout(io.StringIO()) as output:
                     waiting = eval(code, names)
                     if inspect.iscoroutine(waiting):
                         await waiting
-                assert said.getvalue() == each.want, each.source
+                assert output.getvalue() == each.want, each.source
 
     asyncio.run(run())
 

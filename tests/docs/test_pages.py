@@ -120,7 +120,7 @@ def test_every_error_is_explained() -> None:
 def test_every_option_is_listed() -> None:
     """docs/options.md lists every option with its default."""
 
-    def said(value: object) -> str:
+    def formatted(value: object) -> str:
         if isinstance(value, str | bool):
             return f"`{value}`" if isinstance(value, bool) else f'`"{value}"`'
         if isinstance(value, int):
@@ -129,7 +129,7 @@ def test_every_option_is_listed() -> None:
         return str(value)
 
     page = (ROOT / "docs" / "options.md").read_text()
-    rows = [f"| `{field.name}` | {said(field.default)} |" for field in fields(Options)]
+    rows = [f"| `{field.name}` | {formatted(field.default)} |" for field in fields(Options)]
     assert [row for row in rows if row not in page] == []
 
 

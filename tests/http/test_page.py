@@ -111,17 +111,17 @@ def test_an_event_has_all_that_the_page_shows(tmp_path: Path) -> None:
         nodes[0].barrier()
         with EventSource(port, path="/live") as source:
             assert source.headers["content-type"] == "text/event-stream; charset=utf-8"
-            said = source.message()
-            while not said["members"]:
-                said = source.message()
-        assert said["status"]["leader"] == leading.status().address
-        assert {each["address"] for each in said["members"]} == {str(node.status().address) for node in nodes}
-        assert {each["release"] for each in said["members"]} == {said["release"]}
-        (lock,) = said["locks"]
+            message = source.message()
+            while not message["members"]:
+                message = source.message()
+        assert message["status"]["leader"] == leading.status().address
+        assert {each["address"] for each in message["members"]} == {str(node.status().address) for node in nodes}
+        assert {each["release"] for each in message["members"]} == {message["release"]}
+        (lock,) = message["locks"]
         assert (lock["name"], lock["info"], lock["waiters"]) == ("backup", "nightly", 0)
-        assert 0 <= said["now"] - lock["since"] < 60
-        assert said["recent"]["elections"][0]["address"] == said["status"]["leader"]
-        assert said["disk_bytes"] > 4096
+        assert 0 <= message["now"] - lock["since"] < 60
+        assert message["recent"]["elections"][0]["address"] == message["status"]["leader"]
+        assert message["disk_bytes"] > 4096
         held.release()
 
 

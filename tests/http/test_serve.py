@@ -197,8 +197,8 @@ def test_a_node_that_still_joins_can_be_stopped(tmp_path: Path, number: signal.S
             silent.accept()[0].close()  # the node has tried to join
             joining.send_signal(number)
             assert joining.stderr is not None
-            said = joining.stderr.read().decode()
-            assert joining.wait(60) == 0 and " INFO n: stopped before it was open\n" in said
+            output = joining.stderr.read().decode()
+            assert joining.wait(60) == 0 and " INFO n: stopped before it was open\n" in output
 
 
 def test_contradictory_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

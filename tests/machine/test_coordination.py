@@ -185,12 +185,12 @@ def run(log: Log, model: Model, step: Operation) -> None:
             log.perform(put(key, value))
             model.put(key, value)
         case "expiring", key, value, ttl, lease:
-            said = log.perform(cmd.Expiring(put(key, value), ttl, lease))
+            result = log.perform(cmd.Expiring(put(key, value), ttl, lease))
             if lease is None or lease in model.leases:
                 model.put(key, value, ttl, lease)
-                assert isinstance(said, int)
+                assert isinstance(result, int)
             else:
-                assert refused(said, "LeaseLost")
+                assert refused(result, "LeaseLost")
         case "increment", key, by:
             model.increment(key, by)
             assert log.perform(inc(key, by)) == encode(model.map[key])
@@ -243,8 +243,8 @@ def run(log: Log, model: Model, step: Operation) -> None:
             acquire(log, model, name, request, lease, shared, wait)
         case "release", name, request:
             ticket = model.find(name, request)
-            said = log.perform(cmd.ReleaseLock(name, request))
-            assert said is (None if ticket is None else ticket.token != 0)
+            result = log.perform(cmd.ReleaseLock(name, request))
+            assert result is (None if ticket is None else ticket.token != 0)
             model.leave(name, request)
         case "break", name, token:
             held = next((each for each in model.holders[name] if each.token == token), None)
@@ -252,12 +252,12 @@ def run(log: Log, model: Model, step: Operation) -> None:
             if held is not None:
                 model.leave(name, held.request)
         case "fenced", name, token, key:
-            said = log.perform(cmd.Fenced(name, token, put(key, token)))
+            result = log.perform(cmd.Fenced(name, token, put(key, token)))
             if any(each.token == token for each in model.holders[name]):
                 model.put(key, token)
-                assert isinstance(said, int)
+                assert isinstance(result, int)
             else:
-                assert refused(said, "LockLost")
+                assert refused(result, "LockLost")
 
 
 def seen(machine: StateMachine) -> list[str]:
@@ -290,25 +290,25 @@ def transact(log: Log, model: Model, fence: tuple[str, int] | None, writes: list
                 made.append(inc(key, by))
     operation = cmd.Transact([], made)
     revision = log.machine.revision
-    said = log.perform(operation if fence is None else cmd.Fenced(*fence, operation))
+    result = log.perform(operation if fence is None else cmd.Fenced(*fence, operation))
     if fence is not None and all(each.token != fence[1] for each in model.holders[fence[0]]):
         error = "LockLost"
     elif any(write[0] == "put" and write[4] not in (None, *model.leases) for write in writes):
         error = "LeaseLost"
     else:
         changed = [model.write(write) for write in writes]
-        assert said == log.machine.revision == revision + any(changed)
+        assert result == log.machine.revision == revision + any(changed)
         return
-    assert refused(said, error)
+    assert refused(result, error)
     assert (log.machine.revision, log.changes.rows, log.changes.system_rows) == (revision, [], {})
 
 
 def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared: bool, wait: bool) -> None:
     if any(model.find(other, request) for other in NAMES if other != name):
         return  # request numbers are random, so two names never get the same one
-    said = log.perform(cmd.Acquire(name, request, lease, shared, NAMES[name], wait, "holder", "info"))
+    result = log.perform(cmd.Acquire(name, request, lease, shared, NAMES[name], wait, "holder", "info"))
     if lease not in model.leases:
-        assert refused(said, "LeaseLost")
+        assert refused(result, "LeaseLost")
         return
     known = model.find(name, request)
     if known is None:
@@ -316,12 +316,12 @@ def acquire(log: Log, model: Model, name: str, request: int, lease: int, shared:
         model.queues[name].append(known)
         model.settle()
     if known.token:
-        assert said == known.token
-        assert said is not True
+        assert result == known.token
+        assert result is not True
     elif wait:
-        assert said is None
+        assert result is None
     else:
-        assert said is False
+        assert result is False
         model.leave(name, request)
     model.renew(lease)
 
@@ -385,9 +385,9 @@ def test_a_name_is_a_lock_or_a_semaphore() -> None:
     log = Log()
     log.perform(cmd.OpenLease(1, 900))
     assert log.perform(cmd.Acquire("x", 1, 1, False, 3, True, "", "")) == 1
-    said = held(log, 2)
-    assert isinstance(said, str)
-    assert "semaphore with permits=3" in said
+    result = held(log, 2)
+    assert isinstance(result, str)
+    assert "semaphore with permits=3" in result
     log.perform(cmd.ReleaseLock("x", 1))
     assert held(log, 2) == 2
 

@@ -96,12 +96,12 @@ class HelloOfTheFirst(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 def test_the_first_release_is_refused_in_words_that_it_reads() -> None:
     """Release 0.1.0 and this one can decode each other's `Hello`, so the older node gets a useful error."""
-    said = ("replidict", 1, "plain", "c", "n", LOW, bytes(32))
-    old = msgspec.msgpack.decode(encode(HelloOfTheFirst(*said)), type=Hello)
+    fields = ("replidict", 1, "plain", "c", "n", LOW, bytes(32))
+    old = msgspec.msgpack.decode(encode(HelloOfTheFirst(*fields)), type=Hello)
     assert old.release == Release(1, "0.1.0")
-    assert msgspec.msgpack.decode(encode(Hello(*said, *THIS)), type=HelloOfTheFirst) == HelloOfTheFirst(*said)  # type: ignore[arg-type]
+    assert msgspec.msgpack.decode(encode(Hello(*fields, *THIS)), type=HelloOfTheFirst) == HelloOfTheFirst(*fields)  # type: ignore[arg-type]
     called = End(HIGH, security_for(HIGH, None, None, False), called=None)
-    called.receive(frame(encode(HelloOfTheFirst(*said))))
+    called.receive(frame(encode(HelloOfTheFirst(*fields))))
     tag, code, text = msgspec.msgpack.decode(called.take()[4:])
     assert (tag, code) == (3, "version")
     assert text == f"{LOW} runs replidict 0.1.0, and {HIGH} {THIS.version}, which talks to 0.2.0 and later: upgrade it"

@@ -65,9 +65,9 @@ def test_sleeping_as_planned_is_no_pause(times):
 
 
 @needs_gil
-def test_leases_locks_and_jobs_name_the_pause(own_or_attached, caplog):
+def test_leases_locks_and_jobs_name_the_pause(any_dict, caplog):
     """After a native call that holds the GIL for longer than the ttl, every error and log line names the cure."""
-    d = own_or_attached
+    d = any_dict
     jobs, lock = d.queue("jobs/", ttl=2), d.lock("nightly", ttl=2)
     jobs.put("solve")
     candidate = d.run_as_leader("boss", lambda held: held.lost.wait(), ttl=2)

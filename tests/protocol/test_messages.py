@@ -30,8 +30,8 @@ def test_entries_that_do_not_follow_are_refused(entries: list[tuple[int, int]]) 
 
 def test_entries_that_follow_are_decoded() -> None:
     """Entries that a leader can send are decoded unchanged."""
-    said = AppendEntries(3, 7, 2, 7, [Entry(8, 2, cmd.NO_OP), Entry(9, 3, cmd.NO_OP)])
-    assert peer_messages.decode(peer_messages.encode(said)) == said
+    message = AppendEntries(3, 7, 2, 7, [Entry(8, 2, cmd.NO_OP), Entry(9, 3, cmd.NO_OP)])
+    assert peer_messages.decode(peer_messages.encode(message)) == message
 
 
 def test_only_writes_and_sessions_may_be_proposed() -> None:

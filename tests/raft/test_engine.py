@@ -154,9 +154,9 @@ def test_a_lease_lasts_as_long_as_every_voter_is_silent() -> None:
         assert leader.node is not None
         engine = leader.node.engine
         until(cluster, lambda: engine.read_index.lease_until > leader.clock(), "it has a lease")
-        said = engine.members_are()
-        assert said.election_timeout == cluster.options.election_timeout
-        engine.on_message(next(iter(engine.peers)), msgspec.structs.replace(said, election_timeout=0.0))
+        message = engine.members_are()
+        assert message.election_timeout == cluster.options.election_timeout
+        engine.on_message(next(iter(engine.peers)), msgspec.structs.replace(message, election_timeout=0.0))
         cluster.loop.run_until(cluster.loop.now + 1)
         assert engine.state.is_leader and engine.read_index.lease_until <= leader.clock()
 

@@ -55,7 +55,7 @@ def test_append_entries(
 
 
 @pytest.mark.parametrize(
-    ("log", "said", "commit", "committed"),
+    ("log", "message", "commit", "committed"),
     [
         ("11", appended(1, "1111", 2, commit=3), 0, 3),
         ("11", appended(1, "1111", 2, commit=9), 0, 4),  # rule 5: no further than the message has verified
@@ -64,10 +64,10 @@ def test_append_entries(
         ("1122", appended(3, "1133", 3, commit=4), 1, 1),
     ],
 )
-def test_commit_index_of_a_follower(log: str, said: AppendEntries, commit: int, committed: int) -> None:
+def test_commit_index_of_a_follower(log: str, message: AppendEntries, commit: int, committed: int) -> None:
     """A follower adopts the leader's commit index, but only as far as its log is known to match (figure 2, rule 5)."""
     with a_node(log, committed=commit) as a:
-        a.hear(a.follower.on_append_entries, "b", said)
+        a.hear(a.follower.on_append_entries, "b", message)
         assert a.state.commit_index == committed
 
 
@@ -274,10 +274,10 @@ def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
         a.network.sent.clear()
         a.hear(a.replication.on_append_reply, "b", AppendReply(2, True, 2))
         a.replication.advance_commit_index()
-        for seconds, said in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
+        for seconds, expected in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
             a.now += seconds
             a.replication.send_commit_index()
-            assert a.said("b") == said
+            assert a.said("b") == expected
 
 
 def test_a_command_too_large_for_a_message_is_not_appended() -> None:

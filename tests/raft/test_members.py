@@ -30,9 +30,9 @@ def entry(index: int, voters: str, learners: str = "") -> Entry:
 
 def ask(a: Parts, change: Change) -> list[tuple[str, str]]:
     """Ask for a change, and return the list to which its answer is added."""
-    said: list[tuple[str, str]] = []
-    a.reconfiguration.ask(change, lambda verdict, why: said.append((verdict, why)))
-    return said
+    replies: list[tuple[str, str]] = []
+    a.reconfiguration.ask(change, lambda verdict, why: replies.append((verdict, why)))
+    return replies
 
 
 @pytest.mark.parametrize(
@@ -54,8 +54,8 @@ def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: st
     why. Nothing is appended to the log."""
     with a_leader() as a:
         a.state.store.pin("b:1", "id of b")
-        ((said, text),) = ask(a, change)
-        assert said == verdict and why in text
+        ((answer, text),) = ask(a, change)
+        assert answer == verdict and why in text
         assert a.state.log.last_index == 3
 
 
@@ -70,17 +70,17 @@ def test_changes_that_are_answered_at_once(change: Change, verdict: str, why: st
 def test_a_change_is_in_force_at_once_and_done_when_committed(change: Change, voters: str, learners: str) -> None:
     """A configuration is in force as soon as it is in the log (4.1). The caller is answered when it is committed."""
     with a_leader() as a:
-        said = ask(a, change)
+        replies = ask(a, change)
         now = members(4, voters, learners)
         assert (a.state.members.voters, a.state.members.learners) == (now.voters, now.learners)
         assert set(a.state.peers) == {"b:1", "c:1"} | now.learners, "whom it lets go is listened to until then"
         a.reconfiguration.settle()
-        assert said == []
+        assert replies == []
         a.outbox.commit_and_send()
         a.acknowledge(b=4)
         a.replication.advance_commit_index()
         a.reconfiguration.settle()
-        assert said == [("done", "")]
+        assert replies == [("done", "")]
 
 
 def test_one_change_at_a_time() -> None:
@@ -115,8 +115,8 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
 def test_a_majority_stays_within_reach(voters: str, away: str, change: RemoveMember, verdict: str | None) -> None:
     """A voter can be removed only if a majority of the remaining ones can be reached, unless the removal is forced."""
     with a_leader(voters=voters, away=away) as a:
-        said = [verdict for verdict, _ in ask(a, change)]
-        assert said == ([] if verdict is None else [verdict])
+        replies = [verdict for verdict, _ in ask(a, change)]
+        assert replies == ([] if verdict is None else [verdict])
 
 
 @pytest.mark.parametrize(
@@ -165,10 +165,10 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
 def test_a_change_of_a_leader_that_is_deposed_is_lost() -> None:
     """If the leader is deposed, its last change may or may not be made. The caller can safely ask again."""
     with a_leader() as a:
-        said = ask(a, AddMember("d:1", True))
+        replies = ask(a, AddMember("d:1", True))
         a.elections.see_term(9)
         a.reconfiguration.settle()
-        assert said == [("lost", "the leader has stepped down")]
+        assert replies == [("lost", "the leader has stepped down")]
 
 
 def test_a_follower_asks_the_leader() -> None:
@@ -177,7 +177,7 @@ def test_a_follower_asks_the_leader() -> None:
     with a_node(term=5) as a:
         assert ask(a, AddMember("d:1", True)) == [("later", "no leader could be reached")]
         a.elections.follow(a.peer("b"), 5)
-        said, lost = ask(a, AddMember("d:1", True)), ask(a, RemoveMember("c:1"))
+        replies, lost = ask(a, AddMember("d:1", True)), ask(a, RemoveMember("c:1"))
         progress: list[object] = []
         a.reconfiguration.ask_progress(progress.append)
         first, second, third = a.said("b")
@@ -186,7 +186,7 @@ def test_a_follower_asks_the_leader() -> None:
         a.hear(a.outbox.on_reply, "b", ChangeReply(5, first.request_id, "done", ""))
         reply = MembersReply(5, third.request_id, {"a:1": (3, 0.0)})
         a.hear(a.outbox.on_reply, "b", reply)
-        assert (said, progress, lost) == ([("done", "")], [reply], [])
+        assert (replies, progress, lost) == ([("done", "")], [reply], [])
         a.peer("b").connections += 1
         a.outbox.take_lost()
         assert lost == [("lost", "the leader was lost")]
@@ -196,8 +196,8 @@ def test_a_follower_is_asked() -> None:
     """A node that is not the leader says so at once."""
     with a_node(term=5) as a:
         request = ChangeRequest(5, 7, AddMember("d:1", True))
-        said = a.hear(a.reconfiguration.on_change_request, "b", request)
-        assert said == [ChangeReply(5, 7, "later", "a:1 is no longer the leader")]
+        replies = a.hear(a.reconfiguration.on_change_request, "b", request)
+        assert replies == [ChangeReply(5, 7, "later", "a:1 is no longer the leader")]
         assert a.hear(a.reconfiguration.on_members_request, "b", MembersRequest(5, 8)) == [MembersReply(5, 8, None)]
 
 
@@ -229,12 +229,12 @@ def test_a_committed_configuration_is_adopted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("voters", "learners", "said", "majority"),
+    ("voters", "learners", "agreeing", "majority"),
     [
         ("a", "", "a", True), ("ab", "", "a", False), ("abc", "", "ab", True), ("abc", "", "a", False),
         ("abcd", "", "ab", False), ("abc", "de", "ade", False), ("abc", "de", "abd", True), ("abc", "", "axyz", False),
     ],
 )  # fmt: skip
-def test_is_majority(voters: str, learners: str, said: str, majority: bool) -> None:
+def test_is_majority(voters: str, learners: str, agreeing: str, majority: bool) -> None:
     """A majority is more than half of the voters. Other nodes don't count."""
-    assert members(1, voters, learners).is_majority(map(address, said)) == majority
+    assert members(1, voters, learners).is_majority(map(address, agreeing)) == majority

@@ -64,7 +64,7 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "answers"),
+    ("message", "answers"),
     [
         (LeaderConfirmed(2, 1), [3]),
         (LeaderConfirmed(2, 2), []),  # a round that was never begun
@@ -72,12 +72,12 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
         (LeaderConfirmed(9, 1), [None]),  # there is, or was, another leader
     ],
 )
-def test_leader_confirmed(said: LeaderConfirmed, answers: Answers) -> None:
+def test_leader_confirmed(message: LeaderConfirmed, answers: Answers) -> None:
     """Only an answer in the leader's own term confirms the round. If the term is higher, waiting reads fail."""
     with a_node("11") as a:
         leading(a)
         waiting = read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", said)
+        a.hear(a.read_index.on_leader_confirmed, "b", message)
         a.read_index.tick()
         assert waiting == answers
 
@@ -237,8 +237,8 @@ def test_a_follower_asks_the_leader() -> None:
 def test_a_follower_is_asked() -> None:
     """A node that is not the leader says so at once."""
     with a_node("11", term=5) as a:
-        said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
-        assert said == [ReadIndexReply(5, 7, None)]
+        replies = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
+        assert replies == [ReadIndexReply(5, 7, None)]
 
 
 @pytest.mark.parametrize(("voters", "term", "answered"), [("abc", 2, True), ("abc", 1, False), ("abcde", 2, False)])
@@ -247,8 +247,8 @@ def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None
     3)."""
     with a_node("11", voters=voters) as a:
         leading(a)
-        said = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
-        assert said == ([ReadIndexReply(2, 7, 3)] if answered else [])
+        replies = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
+        assert replies == ([ReadIndexReply(2, 7, 3)] if answered else [])
 
 
 def test_the_answer_goes_back_by_its_connection() -> None:

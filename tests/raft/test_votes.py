@@ -213,8 +213,8 @@ def test_who_has_no_leader_for_long_is_left_behind(tmp_path: Path, timeline: str
     """A node that keeps being told that its cluster was recovered elsewhere stops after ten election timeouts without a
     leader. A node that has a leader goes on, and answers that it has one."""
     with a_node() as a:
-        said = answer(a, tmp_path, timeline)
-        assert refusal in said and bool(refusal) == bool(said)
+        reply = answer(a, tmp_path, timeline)
+        assert refusal in reply and bool(refusal) == bool(reply)
 
 
 def test_a_leader_that_was_paused_has_a_leader(tmp_path: Path) -> None:

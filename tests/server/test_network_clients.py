@@ -36,8 +36,8 @@ class RawClient(RawPeer):
             except OSError:
                 data = b""
             try:
-                for said in self.session.receive(data):
-                    self.heard.append(said)  # type: ignore[arg-type]
+                for message in self.session.receive(data):
+                    self.heard.append(message)  # type: ignore[arg-type]
             except WireError:
                 self.gone = True
             self.gone = self.gone or not data
@@ -52,8 +52,8 @@ def with_a_handler(net: Net) -> tuple[list[Host], list[tuple[int, msg.Request]]]
     return hosts, asked
 
 
-def answer(host: Host, client: int, said: msg.Answer, last: bool = True) -> str:
-    return host.wire.clients.answer(client, said.id, host.wire.clients.frame(said), last)
+def answer(host: Host, client: int, message: msg.Answer, last: bool = True) -> str:
+    return host.wire.clients.answer(client, message.id, host.wire.clients.frame(message), last)
 
 
 def test_a_client_asks(net: Net, caplog: pytest.LogCaptureFixture) -> None:
@@ -123,8 +123,8 @@ def test_a_client_that_asks_too_much_is_sent_away(net: Net, what: str) -> None:
         if what != "no handler":
             client.request({"twice": 3, "zero": 0}.get(what, REQUESTS_MAX + 1), prefix="x" * 101)
         net.run(lambda: client.read() and client.gone)
-        said = client.heard[-1]
-        assert isinstance(said, msg.FailedAnswer) and (said.id, said.error) == (0, "ReplidictError")
+        message = client.heard[-1]
+        assert isinstance(message, msg.FailedAnswer) and (message.id, message.error) == (0, "ReplidictError")
         assert len(asked) == {"no handler": 0, "too large": REQUESTS_MAX - 1}.get(what, REQUESTS_MAX)
         assert hosts[0].wire.clients._bytes == 0 == len(hosts[0].wire.clients)
         hosts[0].wire.clients.on_request = lambda client, request: asked.append((client, request))
@@ -269,10 +269,10 @@ def test_a_client_that_stops_half_way_is_dropped(net: Net, caplog: pytest.LogCap
     hosts, asked = with_a_handler(net)
     with Stranger(hosts[0]) as stranger:
         slow, stuck = (RawClient(net, stranger, hosts[0]) for _ in range(2))
-        said = LARGE_REQUEST[:100] + b"x"
-        stuck.write(said)
+        message = LARGE_REQUEST[:100] + b"x"
+        stuck.write(message)
         for place in range(10):
-            slow.sock.send(said[10 * place :][:10])
+            slow.sock.send(message[10 * place :][:10])
             net.pass_time(8)
             assert len(hosts[0].wire.clients) == (2 if place == 0 else 1)
         assert "stopped in the middle of what it asks" in caplog.text

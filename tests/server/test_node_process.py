@@ -329,8 +329,8 @@ def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:
     os.close(say)
     d.close()
     os.close(close)
-    with open(answer) as said:
-        assert re.search("forked while its parent had the node open.*share=True.*; 1$", said.read())
+    with open(answer) as file:
+        assert re.search("forked while its parent had the node open.*share=True.*; 1$", file.read())
     os.waitpid(child, 0)
     os.close(closed)
 

@@ -101,8 +101,8 @@ def test_uwsgi_without_share(tmp_path: Path) -> None:
     """If uWSGI's master has opened a dict without `share`, the workers can't use it. The error says so, and they stop
     when told to."""
     with uwsgi(tmp_path, share=False) as host:
-        said = host.ask("/count", key="n")
-        assert said["error"] == "ClosedError" and "belongs to the parent process" in said["text"]
+        reply = host.ask("/count", key="n")
+        assert reply["error"] == "ClosedError" and "belongs to the parent process" in reply["text"]
 
 
 @pytest.mark.parametrize("share", [False, True])

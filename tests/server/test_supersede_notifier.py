@@ -68,7 +68,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(elections, "LEADERLESS_TIMEOUTS", 2)
 
 
-def said(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]:
+def logged(caplog: pytest.LogCaptureFixture, level: int, *words: str) -> list[str]:
     """Return the log lines of this level that contain all these words."""
     lines = [record.getMessage() for record in caplog.records if record.levelno == level]
     return [line for line in lines if all(word in line for word in words)]
@@ -87,7 +87,7 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
     back = [old.open(1), old.open(2)]
     wait_until_stopped(*back)
     new = founder.status().cluster_id
-    assert said(caplog, logging.INFO, "leader of term") == []
+    assert logged(caplog, logging.INFO, "leader of term") == []
     for number, node in enumerate(back, 1):
         address = old.addresses[number]
         stopped = rf"{address} was left behind: it has stopped.*continues as {new}, founded by"
@@ -95,7 +95,7 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
             node["k"]
         with pytest.raises(RemovedError, match=stopped):
             node["k"] = 1
-        assert len(said(caplog, logging.WARNING, old.addresses[0], address, "has come back")) == 1
+        assert len(logged(caplog, logging.WARNING, old.addresses[0], address, "has come back")) == 1
         node.close()
         for _ in range(2):
             with pytest.raises(RemovedError, match=f"must not be opened again.*continues as {new}, founded by"):
@@ -129,7 +129,7 @@ def test_an_old_cluster_that_lives_goes_on(
     first, *others = old.addresses
 
     def complaints(by: str) -> list[str]:
-        return [line for line in said(caplog, logging.ERROR, "the old cluster lives") if line.startswith(f"{by}: ")]
+        return [line for line in logged(caplog, logging.ERROR, "the old cluster lives") if line.startswith(f"{by}: ")]
 
     wait_until(lambda: all(map(complaints, others)) and len(complaints(first)) == 2, "all three have logged it")
     time.sleep(1)  # the founder repeats its request some fifty times
@@ -137,7 +137,7 @@ def test_an_old_cluster_that_lives_goes_on(
     assert living[0].get("k", linearizable=True) == "still old" and founder.get("k", linearizable=True) == "new"
     assert [len(complaints(address)) for address in old.addresses] == [2, 1, 1]
     for address in others:
-        assert len(said(caplog, logging.ERROR, f"at {address} before", "does not stop")) == 1
+        assert len(logged(caplog, logging.ERROR, f"at {address} before", "does not stop")) == 1
 
 
 def test_an_old_member_with_long_answers(
@@ -146,15 +146,15 @@ def test_an_old_member_with_long_answers(
     """Whatever an old member answers, the founder logs only a few short lines about it."""
     mad, asked = old.open(1), []
 
-    def answer(said: SupersedeRequest) -> None:
-        asked.append(said)
+    def answer(request: SupersedeRequest) -> None:
+        asked.append(request)
         raise ReplidictError(f"no. {len(asked)}\nforged " + "x" * 1_000_000)
 
     host_of(mad).node.engine.superseded.on_notice = answer  # type: ignore[method-assign]
     monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     old.open(0)
     wait_until(lambda: len(asked) > 50, "it was asked and answered")
-    lines = said(caplog, logging.ERROR, "does not stop: no. ")
+    lines = logged(caplog, logging.ERROR, "does not stop: no. ")
     assert 0 < len(lines) <= supersede_notifier.LINES
     assert all(line.isprintable() and len(line) < 2000 for line in lines)
 
@@ -170,12 +170,12 @@ def test_another_cluster_at_an_old_address_is_left_alone(
     other = stack.enter_context(ReplicatedDict[str, int](tmp_path / "other", address=old.addresses[1]))
     other["k"] = 1
     founder = old.open(0)
-    wait_until(lambda: bool(said(caplog, logging.INFO, old.addresses[1], "is of another cluster")), "it is known")
+    wait_until(lambda: bool(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")), "it is known")
     back = old.open(2)
     wait_until_stopped(back)
     other["k"] = founder["k"] = 2
     wait_until(lambda: wire_of(other).clients._last > 2, "it is looked at again")
-    assert len(said(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
+    assert len(logged(caplog, logging.INFO, old.addresses[1], "is of another cluster")) == 1
     other.close()
     late = old.open(1)
     wait_until_stopped(late)

@@ -45,8 +45,8 @@ def a_leader_without_power_is_missed_in_time(cluster: Cluster) -> None:
     sign."""
     lost = _a_leader_without_lease(cluster)
     lost.crash(silently=True)
-    patience = cluster.options.election_timeout - cluster.options.heartbeat
-    cluster.loop.run_until(cluster.loop.now + patience - 0.05)
+    timeout = cluster.options.election_timeout - cluster.options.heartbeat
+    cluster.loop.run_until(cluster.loop.now + timeout - 0.05)
     if leader(cluster) is not None:
         raise Violation("manners", f"{lost.address} is given up before its election timeout was over")
     until(cluster, lambda: leader(cluster) is not None, "another leader")

@@ -27,19 +27,19 @@ Reply = list[tuple[Verdict, str]]
 
 def change(machine: Machine, wanted: AddMember | RemoveMember) -> Reply:
     """Request a change from a node. The answer is appended to the returned list."""
-    said: Reply = []
+    reply: Reply = []
     assert machine.node is not None
     engine = machine.node.engine
-    machine.node.call(lambda: engine.reconfiguration.ask(wanted, lambda *answer: said.append(answer)))
-    return said
+    machine.node.call(lambda: engine.reconfiguration.ask(wanted, lambda *answer: reply.append(answer)))
+    return reply
 
 
 def made(cluster: Cluster, wanted: AddMember | RemoveMember) -> None:
     """Request a change from the current leader, until it is made."""
     for _ in range(50):
-        said = change(a_leader(cluster), wanted)
-        until(cluster, partial(bool, said), f"{wanted} is answered")
-        if said[0][0] in ("done", "absent"):
+        reply = change(a_leader(cluster), wanted)
+        until(cluster, partial(bool, reply), f"{wanted} is answered")
+        if reply[0][0] in ("done", "absent"):
             return
         cluster.loop.run_until(cluster.loop.now + 0.1)
     raise Violation("scenario", f"{wanted} is not made")

@@ -234,18 +234,18 @@ class Operator:
         while address in self._members.latest.all:
             yield PAUSE
             if self._lost in (None, address) or len(self._members.latest.voters) > 3:
-                said = yield from self._change(RemoveMember(address), self._rng.uniform(1.0, 20.0))
-                if said == "never":
+                reply = yield from self._change(RemoveMember(address), self._rng.uniform(1.0, 20.0))
+                if reply == "never":
                     return
 
     def _admit(self, address: str, voter: bool, node_id: str) -> Generator[float, None, InitialState | None]:
         """Admit a node, as `replidict.node.admin.admit` does. Returns None if that is impossible."""
         change = AddMember(address, voter, node_id)
         while True:
-            said = yield from self._change(change, self._rng.uniform(1.0, 20.0))
-            if said == "never":
+            reply = yield from self._change(change, self._rng.uniform(1.0, 20.0))
+            if reply == "never":
                 return None
-            if said == "done" and (members := self._as_members_say(address, node_id)) is not None:
+            if reply == "done" and (members := self._as_members_say(address, node_id)) is not None:
                 return InitialState(CLUSTER_ID, node_id, members)
             yield PAUSE
 
@@ -289,12 +289,12 @@ class Operator:
 
     def _ask(self, machine: Machine, change: Change, deadline: float) -> Generator[float, None, Verdict]:
         assert machine.node is not None
-        node, incarnation, said = machine.node, machine.incarnation, list[Verdict]()
-        node.call(lambda: node.engine.reconfiguration.ask(change, lambda verdict, why: said.append(verdict)))
-        while not said and self._cluster.loop.now < deadline:
+        node, incarnation, reply = machine.node, machine.incarnation, list[Verdict]()
+        node.call(lambda: node.engine.reconfiguration.ask(change, lambda verdict, why: reply.append(verdict)))
+        while not reply and self._cluster.loop.now < deadline:
             if isinstance(change, RemoveMember):
                 self._removal_asked = self._cluster.loop.now
             if machine.node is None or machine.incarnation != incarnation:
                 break
             yield PAUSE / 4
-        return said[0] if said else "lost"
+        return reply[0] if reply else "lost"

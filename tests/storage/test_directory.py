@@ -23,7 +23,7 @@ from replidict.storage import directory
 from replidict.storage.offline import inspect
 from tests.support.clusters import Dict, free_addresses, wait_until
 
-PATIENCE = 60
+TIMEOUT = 60
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def leader(path: Path) -> Iterator[tuple[Dict, Callable[[], Dict]]]:
         d.update(dict.fromkeys(range(2000), "x" * 100))
         for number in range(400):
             d[number] = number
-        yield d, lambda: ReplicatedDict(path / "b", address=other, join=mine, timeout=PATIENCE)
+        yield d, lambda: ReplicatedDict(path / "b", address=other, join=mine, timeout=TIMEOUT)
 
 
 def test_a_removed_lock_lets_nobody_in(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -36,9 +36,9 @@ class Stream:
 
     def message(self) -> Any:
         """Return the data of the next event, which must be a message."""
-        said = self.event()
-        assert said is not None and said[0] == "message", said
-        return said[1]
+        reply = self.event()
+        assert reply is not None and reply[0] == "message", reply
+        return reply[1]
 
 
 class EventSource(Stream):

@@ -114,7 +114,7 @@ def held() -> int:
 WORK: dict[str, Callable[..., object]] = {"/add": add, "/count": count, "/locked": locked, "/held": held}
 
 
-def said(path: str, query: str) -> bytes:
+def respond(path: str, query: str) -> bytes:
     """Do what the path says, and return the result as JSON."""
     mine = seen()
     found: dict[str, object] = {"pid": os.getpid(), "changes": mine.changes, "lost": mine.lost}
@@ -127,7 +127,7 @@ def said(path: str, query: str) -> bytes:
 
 
 def app(environ: dict[str, Any], start_response: Callable[[str, list[tuple[str, str]]], object]) -> Iterable[bytes]:
-    body = said(environ["PATH_INFO"], environ["QUERY_STRING"])
+    body = respond(environ["PATH_INFO"], environ["QUERY_STRING"])
     start_response("200 OK", [("Content-Type", "application/json"), ("Content-Length", str(len(body)))])
     return [body]
 
@@ -143,7 +143,7 @@ async def asgi(scope: dict[str, Any], receive: Callable[[], Any], send: Callable
     query = scope["query_string"].decode()
     if scope["path"] == "/count":
         await d.aio.increment("other")
-    body = await asyncio.to_thread(said, scope["path"], query)
+    body = await asyncio.to_thread(respond, scope["path"], query)
     length = (b"content-length", str(len(body)).encode())
     await send({"type": "http.response.start", "status": 200, "headers": [length]})
     await send({"type": "http.response.body", "body": body})

@@ -505,16 +505,16 @@ def test_out_of_descriptors(net: Net, caplog: pytest.LogCaptureFixture) -> None:
 def test_complaints_are_counted_not_repeated(caplog: pytest.LogCaptureFixture) -> None:
     """`LogThrottle` logs one line per minute for each host, and then how many it has left out. It remembers a limited
     number of hosts."""
-    said = LogThrottle("me")
+    throttle = LogThrottle("me")
     for second in range(100):
-        said.log("h1", float(second), "bad")
-        said.tick(float(second))
+        throttle.log("h1", float(second), "bad")
+        throttle.tick(float(second))
     assert warnings(caplog) == ["me: bad", "me: 59 more like that about h1 within a minute", "me: bad"]
-    said.tick(1000.0)
+    throttle.tick(1000.0)
     assert warnings(caplog)[3:] == ["me: 39 more like that about h1 within a minute"]
     caplog.clear()
     for host in range(logging_thread.KEYS_MAX * 2):
-        said.log(f"h{host}", 2000.0, "bad")
-    assert len(said._counts) == logging_thread.KEYS_MAX + 1 == len(warnings(caplog))
-    said.tick(3000.0)
-    assert said._counts == {} and "1023 more like that about other hosts" in caplog.text
+        throttle.log(f"h{host}", 2000.0, "bad")
+    assert len(throttle._counts) == logging_thread.KEYS_MAX + 1 == len(warnings(caplog))
+    throttle.tick(3000.0)
+    assert throttle._counts == {} and "1023 more like that about other hosts" in caplog.text

@@ -48,11 +48,11 @@ def test_many_names_are_one_line(net: Net, caplog: pytest.LogCaptureFixture) -> 
 def test_a_slow_handshake(net: Net) -> None:
     """A handshake that arrives byte by byte, without a pause, is cut off after two seconds."""
     hosts = net.mesh(3, "secret")
-    said = handshake_of(net, hosts[0], "127.0.0.1:40000", "secret")
+    handshake = handshake_of(net, hosts[0], "127.0.0.1:40000", "secret")
     with Stranger(hosts[0]) as stranger:
         sock = stranger.call()
         start = net.now
-        for byte in said[:-1]:
+        for byte in handshake[:-1]:
             if closed(sock):
                 break
             sock.send(bytes([byte]))
@@ -80,12 +80,12 @@ def test_a_member_returns_in_a_flood(net: Net, mode: Mode, source: str, silent: 
     held_back(host)  # or the returning node would get in when this one connects to it
     net.stop(returning)
     net.run(lambda: not host.up)
-    said = b"" if silent else handshake_of(net, host, returning.address, mode)
+    handshake = b"" if silent else handshake_of(net, host, returning.address, mode)
     with Stranger(host) as stranger:
 
         def flood() -> None:
             for _ in range(8):
-                stranger.call(said, source)
+                stranger.call(handshake, source)
             for sock in stranger.sockets[:-200]:
                 sock.close()
             del stranger.sockets[:-200]

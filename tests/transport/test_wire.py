@@ -37,7 +37,7 @@ from tests.support.link import HIGH, LOW, End, chunks, link, refused
 from tests.support.wire import MODES, SECRET, Certificates
 
 PLAIN, WITH_SECRET = security_for(LOW, None, None, False), security_for(LOW, None, SECRET, False)
-SAID: list[Message] = [
+MESSAGES: list[Message] = [
     TimeoutNow(3),
     AppendEntries(3, 1, 1, 1, [Entry(2, 3, b"x" * 300), Entry(3, 3, b"")]),
     Propose(3, bytes(range(256)) * 300),
@@ -46,7 +46,7 @@ SAID: list[Message] = [
 slow = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 
 
-def never(*said: object) -> Any:
+def never(*arguments: object) -> Any:
     raise AssertionError("this must not be called")
 
 
@@ -78,8 +78,8 @@ def test_length_is_checked_before_anything_is_kept(claimed: int) -> None:
 def test_frames_behind_a_bad_one_do_not_hide_those_before() -> None:
     """Complete frames before a bad one are delivered, and then the error is raised."""
     caller, called = pair(PLAIN)
-    called.receive(caller.say(SAID[0]) + b"\xff\xff\xff\xff")
-    assert (called.heard, called.code) == (SAID[:1], "protocol")
+    called.receive(caller.say(MESSAGES[0]) + b"\xff\xff\xff\xff")
+    assert (called.heard, called.code) == (MESSAGES[:1], "protocol")
 
 
 def test_strangers_get_4_kib() -> None:
@@ -107,12 +107,12 @@ def test_both_sides_open_and_receive_everything(mode: Mode, certificates: Certif
     """In every mode, and however the bytes are chunked, both sides open once and receive all messages in order."""
     cut = random.Random(seed)
     caller, called = pair(certificates.security(mode), cut)
-    for message in SAID:
+    for message in MESSAGES:
         for chunk in chunks(caller.say(message), cut):
             called.receive(chunk)
         for chunk in chunks(called.say(message), cut):
             caller.receive(chunk)
-    assert caller.heard == called.heard == SAID
+    assert caller.heard == called.heard == MESSAGES
     assert caller.session.peer is not None and caller.session.peer.node_id == f"id of {LOW}"
     assert called.admitted == [(HIGH, f"id of {HIGH}")] and caller.admitted == [(LOW, f"id of {LOW}")]
 
@@ -325,12 +325,12 @@ def test_clients_and_members_have_messages_of_their_own() -> None:
     caller, called = pair(PLAIN)
     called.receive(caller.say(client_messages.SetRequest(1, 2.5, b"key", b"value")))
     assert (called.code, called.heard) == ("protocol", [])
-    for message in (*SAID, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
+    for message in (*MESSAGES, peer_messages.RequestVote(9, 9, 9), peer_messages.MembersAre(9, 9, [HIGH], [], {}, [])):
         client, called = client_end(PLAIN), End(LOW, PLAIN)
         link(client, called)
         called.receive(client.say(message))
         assert called.code == "protocol" or all(isinstance(heard, client_messages.Request) for heard in called.heard)
-    client.receive(called.say(SAID[1]))
+    client.receive(called.say(MESSAGES[1]))
     assert (client.code, client.heard) == ("protocol", [])
 
 
@@ -419,14 +419,14 @@ def test_mutated_sessions(mode: Mode, certificates: Certificates, seed: int) -> 
     for _ in range(6):
         called.receive(mutate(0, caller.take()))
         caller.receive(mutate(1, called.take()))
-    for message in SAID:
+    for message in MESSAGES:
         if caller.opened and not caller.error:
             called.receive(mutate(0, caller.say(message)))
         if called.opened and not called.error:
             caller.receive(mutate(1, called.say(message)))
     for end in (caller, called):
         if mode != "plain":
-            assert end.heard == SAID[: len(end.heard)]
+            assert end.heard == MESSAGES[: len(end.heard)]
             assert end.opened or not end.admitted or end.session.state in (SessionState.AWAIT_PING, SessionState.FAILED)
 
 
@@ -435,7 +435,7 @@ def test_recorded_session_can_not_be_replayed(mode: Mode, certificates: Certific
     """The recorded bytes of either side can't open another session."""
     security = certificates.security(mode)
     caller, called = pair(security)
-    called.receive(caller.say(SAID[0]))
+    called.receive(caller.say(MESSAGES[0]))
     for recorded, target in ((caller, End(LOW, security)), (called, End(HIGH, security, called=LOW))):
         target.take()
         target.receive(bytes(recorded.sent))
@@ -448,17 +448,17 @@ def test_frames_in_secret_mode(what: str) -> None:
     """A frame that is repeated, left out, reordered, reflected or unsigned closes the connection, and is not
     delivered."""
     caller, called = pair(WITH_SECRET)
-    first, second = caller.say(SAID[0]), caller.say(SAID[1])
+    first, second = caller.say(MESSAGES[0]), caller.say(MESSAGES[1])
     called.receive(first)
     bad = {
         "repeated": first,
-        "left out": caller.say(SAID[2]),
-        "swapped": caller.say(SAID[2]) + second,
-        "turned back": [called.say(SAID[1]) for _ in range(3)][2],  # the third one, because its number would be right
-        "untagged": frame(peer_messages.encode(SAID[1])),
+        "left out": caller.say(MESSAGES[2]),
+        "swapped": caller.say(MESSAGES[2]) + second,
+        "turned back": [called.say(MESSAGES[1]) for _ in range(3)][2],  # the third has the right number
+        "untagged": frame(peer_messages.encode(MESSAGES[1])),
     }
     called.receive(bad[what])
-    assert (called.heard, called.code) == (SAID[:1], "tag")
+    assert (called.heard, called.code) == (MESSAGES[:1], "tag")
 
 
 def test_a_deliberate_close_is_recognized() -> None:
