@@ -65,7 +65,7 @@ def table(layout: dict[str, Any], saved: Saved) -> str:
         cells = (cell(result, layout.get("all", {}) | row | column) for column in columns.values())
         lines.append(f"| {' | '.join([label, *cells])} |")
     lines += ["", source(name, result["about"])]
-    remarks = [f"Note: `{each}`" for each in result["caveats"]]
+    remarks = [f"Note: `{each.replace('stock', 'PySyncObj')}`" for each in result["caveats"]]
     if result["failed"]:
         remarks.append(f"**Failed**: `{result['failed']}`")
     return "\n\n".join(["\n".join(lines), *remarks])

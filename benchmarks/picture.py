@@ -9,7 +9,7 @@ from statistics import median
 from typing import Any
 
 FORMATS = (".svg", ".png")
-LABELS = {"raft": "hashicorp/raft", "stock": "PySyncObj (no sync)"}
+LABELS = {"raft": "hashicorp/raft", "stock": "PySyncObj"}
 
 
 def missing() -> str | None:
@@ -31,7 +31,7 @@ def draw(writes: dict[str, Any], path: Path) -> None:
             point = (case["threads"], median(figures["p50 ms"]), median(figures["per s"]))
             lines.setdefault((LABELS.get(row["system"], row["system"]), case["at"]), []).append(point)
     lines = {name: points for name, points in lines.items() if len(points) > 1}  # the floor is measured with one thread
-    figure, (latency, rate) = plots.subplots(1, 2, figsize=(11, 4.2), layout="constrained")
+    figure, (latency, rate) = plots.subplots(1, 2, figsize=(11, 4.8), layout="constrained")
     colours = {system: f"C{number}" for number, system in enumerate(dict.fromkeys(system for system, _ in lines))}
     for (system, place), points in lines.items():
         style = {"color": colours[system], "linestyle": "-" if place == "leader" else "--", "marker": "o"}
@@ -49,6 +49,6 @@ def draw(writes: dict[str, Any], path: Path) -> None:
         axes.set_xlabel("threads")
         axes.set_ylabel(unit)
         axes.grid(True, alpha=0.3)
-    rate.legend()
+    figure.legend(*rate.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
     figure.savefig(path)
     plots.close(figure)

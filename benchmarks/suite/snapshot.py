@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from benchmarks.results import Note, Row
+from benchmarks.results import Caveat, Note, Row
 from benchmarks.settings import Measured, Settings, complaints
 from benchmarks.suite.behind import come_back
 from benchmarks.suite.benchmark import Benchmark
@@ -22,7 +22,7 @@ def measure(settings: Settings) -> Measured:
                 seconds=settings.pick(max(3.0, keys / 100_000), 0.5),
             )
         if not figures["snapshots"]:
-            yield Note(f"with {keys:,} keys no snapshot was needed: the figures are of catching up from the log")
+            yield Caveat(f"with {keys:,} keys no snapshot was needed: the figures are of catching up from the log")
         figures |= {"write p50 ms meanwhile": load["p50 ms"], "p99 ms": load["p99 ms"], "worst ms": load["max ms"]}
         yield Row("replidict", {"keys": keys}, figures)
         yield from complaints("replidict", load)
