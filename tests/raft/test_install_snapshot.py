@@ -7,7 +7,7 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext
 from copy import copy
 from dataclasses import replace
 from errno import ENOSPC
@@ -36,15 +36,13 @@ from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.store import Store
-from replidict.testing import Cluster
-from replidict.testing.cluster import host_of
 from replidict.threads import Workers
 from replidict.transport.tcp_transport import NoTransport
 from tests.simulator import limits
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader
 from tests.simulator.scenarios import put as write
-from tests.support.clusters import Dict, no_descriptor_left, wait_until
+from tests.support.clusters import Dict, free_addresses, no_descriptor_left, node_of, open_member, wait_until
 from tests.support.storage import execute, put, rig
 
 ADDRESSES = ["a:1", "b:1", "c:1"]
@@ -311,52 +309,56 @@ def test_damage_on_the_followers_disk_is_never_read(
 
 
 @contextmanager
-def follower_far_behind() -> Iterator[tuple[Cluster, int, int]]:
-    """Yield a cluster, the number of its leader, and that of a stopped follower that needs a snapshot."""
-    with Cluster(3, timeout=60, options=Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0)) as nodes:
-        leader = nodes.leader()
-        assert leader is not None
-        nodes.kill(behind := (leader + 1) % 3)
-        for number in range(20):
-            nodes[leader][number] = "x" * 200
-        for number in {0, 1, 2} - {behind}:
-            nodes[number].barrier()
-            node = host_of(nodes[number]).node
-            node.call_and_wait(node.store.tidy)
-        yield nodes, leader, behind
+def follower_far_behind(root: Path) -> Iterator[tuple[Dict, Callable[[], None]]]:
+    """Yield the leader of a cluster whose third node is closed and needs a snapshot, and a function that reopens that
+    node and checks that it catches up."""
+    addresses, content = free_addresses(3), dict.fromkeys(range(20), "x" * 200)
+    options = Options(election_timeout=2.0, log_retain=2, scrub_bytes_per_second=0)
+    with ExitStack() as stack:
+
+        def start(number: int) -> Dict:
+            return stack.enter_context(open_member(root, addresses, number, options=options, timeout=60))
+
+        def catch_up() -> None:
+            back = start(2)
+            assert back.wait_ready(60)
+            assert (dict(back), node_of(back).engine.snapshots.installed) == (content, 1)
+
+        *others, behind = map(start, range(3))
+        behind.barrier()
+        behind.close()
+        for key, value in content.items():
+            others[0][key] = value
+        for d in others:
+            d.barrier()
+            node_of(d).call_and_wait(node_of(d).store.tidy)
+        yield next(d for d in others if d.status().is_leader), catch_up
 
 
-def assert_caught_up(d: Dict) -> None:
-    d.barrier()
-    assert dict(d) == dict.fromkeys(range(20), "x" * 200)
-    assert host_of(d).node.engine.snapshots.installed == 1
-
-
-def test_rows_are_read_once_and_without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_are_read_once_and_without_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From the leader's file to the follower's memory, Python reads the rows of an intact snapshot only once."""
-    with follower_far_behind() as (nodes, _, behind):
+    with follower_far_behind(tmp_path) as (_, catch_up):
         check_rows, key_rows = Mock(wraps=snapshot.check_rows), Mock(wraps=state_table.key_rows)
         monkeypatch.setattr(snapshot, "check_rows", check_rows)
         monkeypatch.setattr(state_table, "key_rows", key_rows)
-        nodes.restart(behind)
-        assert_caught_up(nodes[behind])
+        catch_up()
         assert (check_rows.call_count, key_rows.call_count) == (0, 2), "once to restart, and once for the snapshot"
 
 
-def test_a_leader_with_a_damaged_file_stops() -> None:
+def test_a_leader_with_a_damaged_file_stops(tmp_path: Path) -> None:
     """The follower discards the leader's snapshot. The leader then finds the damage and stops, and the follower gets an
     intact snapshot from the next leader."""
-    with follower_far_behind() as (nodes, leader, behind):
-        node = host_of(nodes[leader]).node
+    with follower_far_behind(tmp_path) as (leader, catch_up):
+        node = node_of(leader)
         node.call_and_wait(lambda: node.store._db.execute(CHANGE_A_VALUE).close())
-        with suppress(StorageError):  # `restart` waits for all nodes, including the one that stops
-            nodes.restart(behind)
-        assert_caught_up(nodes[behind])
+        catch_up()
         with pytest.raises(StorageError, match="checksum of state row 7"):
-            nodes[leader]["k"] = 1
+            leader["k"] = 1
 
 
-def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If only the snapshot's file is damaged, the leader keeps running and creates another, as often as necessary."""
     real_create, checks = snapshot.create, []
 
@@ -367,11 +369,11 @@ def test_a_snapshot_that_is_damaged_on_the_leaders_disk_is_replaced(monkeypatch:
             execute(target, CHANGE_A_VALUE)
         return made
 
-    monkeypatch.setattr(snapshot, "create", create)
-    with follower_far_behind() as (nodes, leader, behind):
-        nodes.restart(behind)
-        assert_caught_up(nodes[behind])
-        assert (checks, nodes.leader()) == ([False, True, True], leader)
+    with follower_far_behind(tmp_path) as (leader, catch_up):
+        monkeypatch.setattr(snapshot, "create", create)
+        catch_up()
+        assert checks == [False, True, True]
+        leader["k"] = 1
 
 
 @pytest.mark.parametrize("when", ["written", "checked", "installed"])
