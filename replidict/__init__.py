@@ -13,6 +13,7 @@ from replidict.api.streams import Entry, Following, Stream
 from replidict.api.transaction import Transaction
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event, Watch
+from replidict.autopilot_state import MemberChange
 from replidict.errors import (
     ClosedError,
     DecodingError,
@@ -62,6 +63,7 @@ __all__ = [
     "LockLost",
     "LockTimeout",
     "Member",
+    "MemberChange",
     "NotCommitted",
     "Options",
     "OutcomeUnknown",

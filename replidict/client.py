@@ -78,6 +78,8 @@ class Client:
             raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
         self.cluster_id = ""
         """The id of the node's cluster."""
+        self.node_id = ""
+        """The id of the node."""
         self.level = 0
         """The node's feature level."""
         self.wrote = False
@@ -131,7 +133,8 @@ class Client:
                 ) from error
             if_it_fails.pop_all()
         assert self._session.peer is not None
-        self.cluster_id, self.level = self._session.peer.cluster_id, self._session.peer.level
+        hello = self._session.peer
+        self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.level
 
     def request(
         self, make: Callable[[int, float], msg.Request], answer: type[Result], *, timeout: float | None = None
@@ -444,11 +447,8 @@ class Joiner:
                 raise kind(f"{address} can't join the cluster of {member}: {error}") from error
             else:
                 logger.info("%s: admitted by %s to a cluster of %s", address, member, ", ".join(reply.voters))
-                return InitialState(
-                    reply.cluster_id,
-                    node_id,
-                    schema.Members(reply.index, reply.voters, reply.learners, reply.node_ids, reply.readers),
-                )
+                members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
+                return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))
             if clock() + RETRY_PAUSE >= deadline:
                 raise (OutcomeUnknown if unknown else NotCommitted)(
                     f"{address} could not join the cluster of {member} within {seconds:g} s: {why}. Start it again, "

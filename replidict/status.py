@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from replidict.autopilot_state import MemberChange
+
 
 @dataclass(frozen=True)
 class Status:
@@ -161,6 +163,16 @@ class Status:
     stuck_seconds: float = 0.0
     """For how many seconds the node has been stuck, or 0."""
 
+    voter_count: int | None = None
+    """How many voters the cluster wants, or None if it does not use `discover`."""
+
+    standbys: tuple[str, ...] = ()
+    """The addresses of the members that get a vote when the cluster needs another voter. This node may be one of
+    them."""
+
+    member_changes: tuple[MemberChange, ...] = ()
+    """The last 20 changes to the members that the leader made by itself, oldest first, each with its reason."""
+
 
 @dataclass(frozen=True)
 class LockInfo:
@@ -227,3 +239,10 @@ class Member:
     disconnected: tuple[str, ...] = ()
     """The addresses of the members to which this member has no connection. A link is listed at both of its ends. It is
     not listed if neither end can report it to this node, directly or through the leader."""
+
+    standby: bool = False
+    """Whether the member is a learner that gets a vote when the cluster needs another voter. Only a cluster that uses
+    `discover` has standbys."""
+
+    last_change: MemberChange | None = None
+    """The last of `Status.member_changes` that concerns this member's address, or None."""

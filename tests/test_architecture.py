@@ -41,6 +41,7 @@ LAYERS = [
     ["machine"],
     ["protocol"],
     [
+        "autopilot_state",
         "errors",
         "fork_hooks",
         "logging_thread",
@@ -69,7 +70,7 @@ NEVER = {
 }
 """Folders that may not import everything below them, and what they may, besides themselves and the bottom layer."""
 
-PURE = {"errors", "version"}
+PURE = {"autopilot_state", "errors", "version"}
 """What the state machine may import from the bottom layer..."""
 
 COMPUTES = {

@@ -14,6 +14,7 @@ from replidict.api.queues import JobCounts, JobInfo
 from replidict.api.streams import Entry
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event
+from replidict.autopilot_state import MemberChange
 from replidict.node.backups import Backup
 from replidict.options import Options
 from replidict.security import TLS
@@ -31,7 +32,9 @@ def _move_to_package(kind: type) -> None:
     kind.__module__ = "replidict"
 
 
-for _kind in (Backup, Change, Entry, Event, JobCounts, JobInfo, LockInfo, Member, Options, Status, TLS, Versioned):
+for _kind in (
+    Backup, Change, Entry, Event, JobCounts, JobInfo, LockInfo, Member, MemberChange, Options, Status, TLS, Versioned,
+):  # fmt: skip
     _move_to_package(_kind)
 
 # Old pickles name modules that no longer exist: `views` and `backup` in release 0.1.0, the other two in 0.2.0.

@@ -62,6 +62,14 @@ logger = logging.getLogger(__name__)
     "--election-timeout", default=Options.election_timeout, show_default=True, metavar="SECONDS",
     help="Wait before an election.",
 )  # fmt: skip
+@click.option(
+    "--replace-after", default=Options.replace_after, show_default=True, metavar="SECONDS",
+    help="Wait before replacing a voter.",
+)  # fmt: skip
+@click.option(
+    "--forget-after", default=Options.forget_after, show_default=True, metavar="SECONDS",
+    help="Wait before forgetting a standby.",
+)  # fmt: skip
 @protected
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
 def serve(
@@ -77,6 +85,8 @@ def serve(
     leader_priority: int,
     heartbeat: float,
     election_timeout: float,
+    replace_after: float,
+    forget_after: float,
     protection: Protection,
     http_token_file: Path | None,
 ) -> None:
@@ -105,7 +115,9 @@ def serve(
         from replidict.http import server
     except ModuleNotFoundError as error:
         raise Failure(f"serve needs {error.name}, which comes with: pip install 'replidict[serve]'") from error
-    options = Options(heartbeat=heartbeat, election_timeout=election_timeout)
+    options = Options(
+        heartbeat=heartbeat, election_timeout=election_timeout, replace_after=replace_after, forget_after=forget_after
+    )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
     server.run(name, directory, http, http_token_file, options, node)
 

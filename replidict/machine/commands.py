@@ -19,6 +19,7 @@ from typing import ClassVar, TypeAlias
 import msgspec
 from typing_extensions import override
 
+from replidict.autopilot_state import AutopilotState
 from replidict.errors import StorageError
 
 
@@ -709,7 +710,20 @@ class TimedBatch(Batch, frozen=True, tag=7):
     """A `Batch` with operations that depend on the clock. The leader puts a `Tick` before it."""
 
 
-Command: TypeAlias = NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch
+class AutopilotConfiguration(Configuration, frozen=True, kw_only=True, tag=8):
+    """The `Configuration` of a cluster that uses `discover`. Its learners become voters only when needed. Level 4."""
+
+    autopilot: AutopilotState
+
+
+def autopilot_of(configuration: Configuration) -> AutopilotState | None:
+    """Return what a configuration records about `discover`, or None if its cluster does not use that."""
+    return configuration.autopilot if isinstance(configuration, AutopilotConfiguration) else None
+
+
+Command: TypeAlias = (
+    NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch | AutopilotConfiguration
+)
 
 encode = msgspec.msgpack.Encoder().encode
 decode: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
@@ -743,14 +757,14 @@ def decode_at(index: int, data: bytes) -> Command:
 NO_OP = encode(NoOp())
 
 
-CONFIGURATION, TIMED = b"\x04", b"\x07"
-"""The second byte of an encoded `Configuration` and of an encoded `TimedBatch`. Code that runs for every entry compares
-this byte inline, to avoid a function call."""
+CONFIGURATIONS, TIMED = (b"\x04", b"\x08"), b"\x07"
+"""The second byte of each kind of encoded `Configuration`, and of an encoded `TimedBatch`. Code that runs for every
+entry compares this byte inline, to avoid a function call."""
 
 
 def is_configuration(data: bytes) -> bool:
     """Whether a log entry is a `Configuration`, judging by its second byte."""
-    return data[1:2] == CONFIGURATION
+    return data[1:2] in CONFIGURATIONS
 
 
 def raises_level(data: bytes) -> bool:

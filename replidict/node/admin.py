@@ -143,10 +143,10 @@ class ClusterAdmin:
                 raise
             return previous
 
-    def admit(self, address: str, node_id: str, voter: bool, seconds: float) -> MemberSet:
+    def admit(self, address: str, node_id: str, voter: bool, seconds: float, voter_count: int = 0) -> MemberSet:
         """Add a node that asks to join. Returns the members, including the new one."""
         deadline = clock() + seconds
-        self.change(AddMember(address, voter, node_id), seconds)
+        self.change(AddMember(address, voter, node_id, voter_count), seconds)
         while True:
             members = self._node.engine.state.committed_members
             if members.node_ids.get(members.named(address)) == node_id:
@@ -183,6 +183,8 @@ class ClusterAdmin:
                 None if digest is None else digest.digest.hex(),
                 None if digest is None else digest.index,
                 tuple(sorted({*down_here.get(address, ()), *down_for_leader.get(address, ())})),
+                standby=address in known.standbys,
+                last_change=next((each for each in reversed(known.changes) if each.address == address), None),
             )
 
         return tuple(member(address) for address in sorted(known.all))

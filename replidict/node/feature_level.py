@@ -6,6 +6,7 @@ Rules:
    the current term and runs a release that supports the new level. For level 2, no answers are needed, because every
    release that can join a cluster supports that level (`version.OLDEST`). In a cluster that has just been founded, it
    is enough that all founders are connected. The level then rises before the first write, which `custom_codec` needs.
+   A cluster that was founded with `discover` needs no answers for level 4, because no older release can found one.
 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
    level allows. So in every log, the entry that raised the level comes before any command that needs it.
 3. Once a node's file is marked with a level (see `storage.schema`), the node refuses and disconnects peers whose
@@ -17,6 +18,7 @@ Rules:
 
 from __future__ import annotations
 
+from replidict.autopilot_state import AUTOPILOT_LEVEL
 from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.raft.engine import Engine
@@ -49,6 +51,11 @@ class FeatureLevel:
         """The cluster's feature level, as of the last log entry that this node has applied."""
         return self._engine.machine.level
 
+    @property
+    def _least(self) -> int:
+        """The level that every member is known to support without being asked (rule 1)."""
+        return OLDEST.level if self._engine.state.members.autopilot is None else AUTOPILOT_LEVEL
+
     def meet(self, address: str, release: Release) -> str | None:
         """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
         accepted."""
@@ -60,7 +67,7 @@ class FeatureLevel:
 
     def too_old(self, address: str, release: Release) -> str | None:
         """Return why a node of this release can't be a member, or None if it can."""
-        required = max(self.current, self._engine.store.format.level)
+        required = max(self.current, self._engine.store.format.level, self._least)
         if release.level >= required:
             return None
         return (
@@ -91,7 +98,7 @@ class FeatureLevel:
         if engine.transfer.target is not None:
             return
         peers = engine.peers.values()
-        level = OLDEST.level
+        level = self._least
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         if all(peer.connected and (just_founded or engine.replication.rounds.answered.get(peer, 0)) for peer in peers):
             level = min([self.release.level, *(_known(peer).level for peer in peers)])

@@ -24,6 +24,7 @@ from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
 from replidict.node.local_node import LONGEST_PAUSE, OF_PARENT, LocalNode
 from replidict.options import NO_NETWORK, Options
+from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.listener import EngineListener
 from replidict.status import Status
@@ -48,6 +49,9 @@ class EngineArguments(TypedDict):
     snapshot_directory: Path
     leader_priority: NotRequired[int]
     voter_count: NotRequired[int | None]
+    voter: NotRequired[bool]
+    node_id_at: NotRequired[NodeIdAt | None]
+    wall_clock: NotRequired[Callable[[], float]]
 
 
 class RaftNode(LocalNode, EngineListener):
@@ -356,7 +360,8 @@ class RaftNode(LocalNode, EngineListener):
     def status(self) -> Status:
         engine, store = self.engine, self.store
         role: Any = engine.state.role.value
-        if engine.address in engine.state.members.learners:
+        members = engine.state.members
+        if engine.address in members.learners or members.has_forgotten(store.identity.node_id):
             role = "learner"
         stopped = self.failure is not None
         if stopped:
@@ -400,5 +405,8 @@ class RaftNode(LocalNode, EngineListener):
             unreachable_leader=None if stopped else engine.links.unreachable_leader(),
             disk_wait=engine.handover.disk_wait,
             leader_priority=engine.handover.priority,
+            voter_count=None if members.autopilot is None else members.autopilot.voter_count,
+            standbys=tuple(sorted(members.standbys)),
+            member_changes=members.changes,
         )
         return self._with_faults(status)

@@ -18,6 +18,7 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
+from replidict.autopilot_state import AutopilotState
 from replidict.protocol.peer_messages import Number
 from replidict.status import LockInfo, Member, Status
 
@@ -129,6 +130,8 @@ class JoinRequest(WriteRequest, frozen=True, tag=12):
     voter: bool
     level: Number
     version: _Text
+    voter_count: Number = 0
+    """The value that the node was started with, or 0 if it was started without `discover`."""
 
 
 class BackupRequest(_Request, frozen=True, tag=13):
@@ -379,6 +382,7 @@ class JoinedAnswer(_Answer, frozen=True, tag=9):
     learners: list[str]
     node_ids: dict[str, str]
     readers: list[str]
+    autopilot: AutopilotState | None = None
 
 
 class PieceAnswer(_Answer, frozen=True, tag=10):

@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from replidict.autopilot_state import AutopilotState
+
 # -- log entry --------------------------------------------------------------------------------------------------------
 #
 # A log entry, and the integer type used for its index and term.
@@ -244,6 +246,13 @@ class MembersAre(_Message, frozen=True, tag=15):
     readers: Names
     election_timeout: Seconds = 0.0
     """How long the sender refuses to vote after hearing from the leader, in seconds. Not sent by release 0.2.0."""
+    autopilot: AutopilotState | None = None
+    """Releases before 0.4.0 send neither this field nor the following ones, which describe the sender."""
+    node_id: Name = ""
+    voter_count: Number = 0
+    """The value that the sender was started with, or 0 if it was started without `discover`."""
+    voter: bool = True
+    """False if the sender was started with `discover` and `voter=False`."""
 
     def __post_init__(self) -> None:
         """Refuse a list without voters, or with a member that is both voter and learner."""
@@ -257,6 +266,8 @@ class AddMember(msgspec.Struct, frozen=True, array_like=True, tag=1):
     address: Name
     voter: bool
     node_id: Name | None = None
+    voter_count: Number = 0
+    """The value that the node was started with, or 0 if it was started without `discover`."""
 
 
 class RemoveMember(msgspec.Struct, frozen=True, array_like=True, tag=2):

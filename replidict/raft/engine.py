@@ -18,6 +18,7 @@ Rules:
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
@@ -31,6 +32,7 @@ from replidict.errors import StorageError, removed
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import peer_messages as msg
+from replidict.raft.autopilot import Autopilot, NodeIdAt
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.elections import Elections, LeaderDeath, Superseded
@@ -77,10 +79,11 @@ class Engine(SyncObj):
         snapshot_directory: Path,
         leader_priority: int = 1,
         voter_count: int | None = None,
+        voter: bool = True,
+        node_id_at: NodeIdAt | None = None,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
-        """`machine` must already contain the state from `store`. `voter_count` is None unless the node was started with
-        `discover`."""
-        self.voter_count = voter_count
+        """`machine` must already contain the state from `store`. The last four arguments are those of `Autopilot`."""
         self.state = state = RaftState(store, options, clock, rng, snapshot_directory, listener)
         self.machine, self.listener = machine, listener
         self.store, self.log, self.peers = state.store, state.log, state.peers
@@ -107,8 +110,13 @@ class Engine(SyncObj):
         self.links = Links(state, outbox)
         self.duplicates = Duplicates(state, outbox, self.links, self.transport)
         self.reconfiguration = Reconfiguration(
-            state, outbox, log, self.replication, self.transfer, self.digest_comparison, self.links
-        )
+            state, outbox, log, self.replication, self.transfer, self.digest_comparison, self.links,
+            lambda address, node_id: self.autopilot.on_newcomer(address, node_id),
+        )  # fmt: skip
+        self.autopilot: Autopilot = Autopilot(
+            state, self.reconfiguration, lambda: machine.level,
+            voter_count=voter_count, voter=voter, node_id_at=node_id_at, wall_clock=wall_clock,
+        )  # fmt: skip
         self.forwarding = Forwarding(state, outbox, self.elections, self.propose)
         self.superseded = Superseded(state, self.elections)
         self._handlers: dict[type, Callable[[Peer, Any], None]] = {
@@ -161,6 +169,7 @@ class Engine(SyncObj):
         self.handover.tick()
         self.transfer.tick()
         self.reconfiguration.tick()
+        self.autopilot.tick()
         self.listener.before_sending()
         self.read_index.tick()
         self.digest_comparison.tick()
@@ -358,20 +367,25 @@ class Engine(SyncObj):
         state, members = self.state, self.state.committed_members.stored()
         return msg.MembersAre(
             state.term, members.index, members.voters, members.learners, members.node_ids, members.readers,
-            state.options.election_timeout,
+            state.options.election_timeout, members.autopilot, self.store.identity.node_id,
+            self.autopilot.voter_count, self.autopilot.voter,
         )  # fmt: skip
 
     def _on_members_are(self, peer: Peer, message: msg.MembersAre) -> None:
         peer.election_timeout = message.election_timeout
+        peer.voter_count, peer.voter = message.voter_count, message.voter
         self.on_members_reported(message)
 
     def on_non_member(self, message: msg.MembersAre) -> None:
         """Handle a list of members from an authenticated node that this node doesn't know as a member.
 
         The list is ignored while this node has a leader. Otherwise it is used, because all the members that this node
-        knows may have been replaced while it was offline (4.1).
+        knows may have been replaced while it was offline (4.1). The leader adds the sender again if it was
+        forgotten.
         """
-        if not self.elections.leader_is_alive():
+        if self.autopilot.on_non_member(message.node_id, message.voter_count):
+            self.needs_full_step = True
+        elif not self.elections.leader_is_alive():
             self.needs_full_step = True
             self.on_members_reported(message)
 
@@ -387,12 +401,13 @@ class Engine(SyncObj):
 
     def _settle_membership(self, committed: MemberSet) -> None:
         """Announce a newly committed configuration to all peers, including those that it removes. Raises `RemovedError`
-        if it removes this node."""
+        if it removes this node for good."""
         message = self.members_are()
         for peer in self.peers.values():
             self.outbox.send(peer, message)
         self.replicated_log.follow_configuration()
-        if self.address not in committed.all:
+        self.autopilot.on_committed(committed)
+        if committed.stored().excludes(self.store.identity):
             self.outbox.commit_and_send()
             raise removed(self.address)
 

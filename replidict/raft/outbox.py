@@ -193,7 +193,7 @@ class ReplicatedLog:
         state = self._state
         state.log.append(entries)
         for entry in entries:
-            if entry.command[1:2] == cmd.CONFIGURATION and state.configurations.note([entry]):
+            if entry.command[1:2] in cmd.CONFIGURATIONS and state.configurations.note([entry]):
                 self.follow_configuration()
 
     def truncate(self, index: int) -> None:

@@ -113,6 +113,7 @@ class LeadershipTransfer:
 # 5. The answer to a request is `done` (committed), `later` (definitely not done; retry), `lost` (may have been done),
 #    `absent` (the member to remove does not exist) or `never` (impossible). After `lost` it is safe to retry: if the
 #    change was made, the answer is `done`, or `absent` for a removal.
+# 6. In a cluster that uses `discover`, `raft.autopilot` decides which learners become voters.
 
 
 logger = Logger(__name__)
@@ -132,7 +133,11 @@ class Reconfiguration:
         transfer: LeadershipTransfer,
         digest_comparison: DigestComparison,
         links: Links,
+        on_newcomer: Callable[[str, str], str],
     ) -> None:
+        """`on_newcomer` is called with the address and id of a node that uses `discover` and asks to join at a member's
+        address. It returns why that node must ask again."""
+        self._on_newcomer = on_newcomer
         self._state, self._outbox, self._log, self._links = state, outbox, log, links
         self._replication, self._transfer, self._digest_comparison = replication, transfer, digest_comparison
         # (log index, term, callback) of each request whose configuration is not committed yet.
@@ -219,6 +224,13 @@ class Reconfiguration:
             return "another membership change is in progress"
         return None
 
+    def try_change(self, wanted: MemberSet) -> bool:
+        """Leader: append a configuration, unless rule 1 or rule 4 forbids that now. Returns whether it was appended."""
+        if self._not_now() is not None or self._missing(wanted.voters):
+            return False
+        self._append(wanted)
+        return True
+
     def _append(self, wanted: MemberSet) -> int:
         """Append a configuration to the log, including all node ids that this node knows. Returns the index of the log
         entry."""
@@ -241,12 +253,16 @@ class Reconfiguration:
         node_ids = dict(members.node_ids)
         if change.node_id is not None:
             known = node_ids.get(address) or self._state.store.pins.get(address)
-            if address in members.all and known not in (None, change.node_id):
+            has_other_disk = address in members.all and known not in (None, change.node_id)
+            is_unknown_founder = address in members.voters and known is None
+            if (has_other_disk or is_unknown_founder) and change.voter_count and members.autopilot is not None:
+                return "later", self._on_newcomer(address, change.node_id)
+            if has_other_disk:
                 return "never", (
                     f"{address} is a member already, with another disk than this node's: remove it from the cluster "
                     "first, then let it join again"
                 )
-            if address in members.voters and known is None:  # the founder may have voted before it lost its disk
+            if is_unknown_founder:  # the founder may have voted before it lost its disk
                 return "never", (
                     f"{address} is a founding member, and nobody knows whether this node was it: start it as the other "
                     "founders were, with peers=, or remove it from the cluster first, then let it join again"
@@ -259,11 +275,15 @@ class Reconfiguration:
             learners |= {address}
             readers |= set() if change.voter else {address}
         wanted = replace(members, learners=learners, readers=readers, node_ids=node_ids)
+        if members.autopilot is not None and address not in members.all:
+            wanted = replace(wanted, autopilot=members.autopilot.with_member(address, change.voter_count))
         return ("done", "") if wanted == members else wanted
 
     def _removed(self, change: RemoveMember) -> MemberSet | tuple[Verdict, str]:
         state, members, address = self._state, self._state.members, change.address
         if address not in members.all:
+            if (wanted := members.without(address)) != members:
+                return wanted  # it was forgotten, and now it can't come back
             return "absent", f"{address} is not a member; the members are {', '.join(sorted(members.all))}"
         if members.voters == {address}:
             return "never", f"{address} is the only voter: a cluster without voters could do nothing"
@@ -278,11 +298,7 @@ class Reconfiguration:
                 f"{len(left)} voters that would be left; start them again, or remove those first that are lost "
                 "(forced, everything would stand still until they are back)"
             )
-        node_ids = {other: node_id for other, node_id in members.node_ids.items() if other != address}
-        return replace(
-            members, voters=left, learners=members.learners - {address}, readers=members.readers - {address},
-            node_ids=node_ids,
-        )  # fmt: skip
+        return members.without(address)
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
         """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""
@@ -324,12 +340,17 @@ class Reconfiguration:
     def _promote(self) -> None:
         state, members = self._state, self._state.members
         for address in sorted(members.promotable & self._near()):
-            voters = members.voters | {address}
             if self._has_caught_up(state.peers[address]):
-                if not self._missing(voters) and self._not_now() is None:
+                wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
+                if self.try_change(wanted):
                     logger.info("%s: %s has caught up, and becomes a voter", state.address, address)
-                    self._append(replace(members, voters=voters, learners=members.learners - {address}))
                 return
+
+    def up_to_date_standbys(self) -> set[str]:
+        """Leader: return the standbys that answer, have caught up (rule 2), and are not known to have another state."""
+        state = self._state
+        near = state.members.standbys & self._near() - set(self._digest_comparison.differing)
+        return {address for address in near if self._has_caught_up(state.peers[address])}
 
     def _has_caught_up(self, peer: Peer) -> bool:
         """Whether a learner has finished a round quickly enough (rule 2). If it was too slow, the next round begins."""

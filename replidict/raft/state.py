@@ -6,7 +6,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Self
 
 from pysyncobj.node import Node
 
+from replidict.autopilot_state import AutopilotState, MemberChange
 from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
@@ -44,6 +45,10 @@ class Peer:
         self.node_id: str | None = None  # the id of the node that was last accepted at this address
         self.release: Release | None = None  # the release that the node at this address last reported
         self.election_timeout = 0.0  # as last reported by the peer; 0 if not reported
+        # How the peer was started, as it has reported over the current connection (see `MembersAre`).
+        self.voter_count: int | None = None
+        self.voter = True
+        self.silence = 0.0  # for how many seconds the peer has been silent; written by `Autopilot`
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
@@ -73,7 +78,8 @@ class Peer:
     def on_disconnected(self) -> None:
         """Record that the connection was lost."""
         self.connected = False
-        self.report = self.report_sent = None
+        self.report = self.report_sent = self.voter_count = None
+        self.voter = True
 
     def reset(self, next_index: int, now: float) -> None:
         """Forget the peer's progress. Called for a new peer, and for every peer when this node becomes leader. The peer
@@ -139,17 +145,29 @@ class MemberSet:
     learners: frozenset[str] = frozenset()
     readers: frozenset[str] = frozenset()
     node_ids: Mapping[str, str] = field(default_factory=dict)
+    autopilot: AutopilotState | None = None
 
     @classmethod
     def of(cls, index: int, source: Configuration | MembersAre | schema.Members) -> Self:
         """Create a `MemberSet` from a log entry, a message or a record on disk."""
         voters, learners, readers = frozenset(source.voters), frozenset(source.learners), frozenset(source.readers)
-        return cls(index, voters, learners, readers, dict(source.node_ids))
+        autopilot = cmd.autopilot_of(source) if isinstance(source, Configuration) else source.autopilot
+        return cls(index, voters, learners, readers, dict(source.node_ids), autopilot)
 
     @cached_property
     def promotable(self) -> frozenset[str]:
         """The learners that become voters once they have caught up."""
-        return self.learners - self.readers
+        return self.learners - self.readers - self.standbys
+
+    @cached_property
+    def standbys(self) -> frozenset[str]:
+        """The learners that become voters only when the cluster needs one (see `raft.autopilot`)."""
+        return frozenset() if self.autopilot is None else self.learners - self.readers
+
+    @property
+    def changes(self) -> tuple[MemberChange, ...]:
+        """The most recent automatic changes, oldest first."""
+        return () if self.autopilot is None else tuple(self.autopilot.changes)
 
     @property
     def all(self) -> frozenset[str]:
@@ -164,14 +182,31 @@ class MemberSet:
         """Whether `addresses` include more than half of the voters."""
         return len(self.voters.intersection(addresses)) * 2 > len(self.voters)
 
+    def has_forgotten(self, node_id: str) -> bool:
+        """Whether the node with this id was removed only because it was silent, so that it may come back."""
+        return self.autopilot is not None and self.autopilot.find_forgotten(node_id) is not None
+
+    def without(self, address: str) -> Self:
+        """Return this configuration without any record of the node at `address`."""
+        return replace(
+            self,
+            voters=self.voters - {address},
+            learners=self.learners - {address},
+            readers=self.readers - {address},
+            node_ids={other: node_id for other, node_id in self.node_ids.items() if other != address},
+            autopilot=None if self.autopilot is None else self.autopilot.without(address),
+        )
+
     def configuration(self) -> Configuration:
         """Return this configuration as a command for the log."""
-        return Configuration(sorted(self.voters), sorted(self.learners), dict(self.node_ids), sorted(self.readers))
+        members = sorted(self.voters), sorted(self.learners), dict(self.node_ids), sorted(self.readers)
+        if self.autopilot is None:
+            return Configuration(*members)
+        return cmd.AutopilotConfiguration(*members, autopilot=self.autopilot)
 
     def stored(self) -> schema.Members:
         """Return this configuration as a record for the disk."""
-        members = self.configuration()
-        return schema.Members(self.index, members.voters, members.learners, members.node_ids, members.readers)
+        return schema.Members.of(self.index, self.configuration())
 
 
 class Configurations:

@@ -16,7 +16,7 @@ from typing import Any
 
 from pysyncobj.node import Node as NodeName
 
-from replidict.client import Joiner
+from replidict.client import CALL_SECONDS, Client, Joiner
 from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
 from replidict.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
 from replidict.logging_thread import Logger, LogWriter
@@ -45,7 +45,17 @@ from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import Identity, old_clusters
 from replidict.storage.store import Store
-from replidict.threads import OWN_THREADS, Latch, OwnThread, Workers, clock, in_own_thread, start_program_thread
+from replidict.threads import (
+    OWN_THREADS,
+    Call,
+    CallInThread,
+    Latch,
+    OwnThread,
+    Workers,
+    clock,
+    in_own_thread,
+    start_program_thread,
+)
 from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
@@ -124,6 +134,16 @@ class RegularWork(OwnThread):
     def _repeat(self) -> None:
         while not self._stopping.wait(self._seconds):
             self._function()
+
+
+def _node_id_at(security: Security, address: str) -> Call[str]:
+    """Begin to find out which node answers at an address."""
+
+    def ask() -> str:
+        with Client(address, security=security, timeout=CALL_SECONDS) as client:
+            return client.node_id
+
+    return CallInThread(ask, f"{OWN_THREADS}call to a newcomer")
 
 
 def _renew_certificates(address: str, security: Security) -> None:
@@ -210,6 +230,7 @@ class OpenNode:
                 background=Workers(f"{OWN_THREADS}snapshot", 1),
                 snapshot_directory=directory.path,
                 leader_priority=settings.leader_priority,
+                node_id_at=None if security is None else partial(_node_id_at, security),
                 wake=self._wake,
                 boot_id=boot_id(),
             )
@@ -333,7 +354,7 @@ class OpenNode:
         own = store.identity.address
         if named_among([own], address) != own:
             raise another_address(directory.path, own, address, members == {own})
-        if own not in members:
+        if store.members.excludes(store.identity):
             raise removed(own)
         if not (store.members.index or store.log.last_index):
             members = {own}  # the other founders may never have connected, and may be in another cluster

@@ -502,11 +502,11 @@ class RequestHandler:
             raise ReplidictError(f"{address} is the member {known}, spelled in another way: start it as {known}")
         if (too_old := self._node.feature_level.too_old(address, release)) is not None:
             raise ReplidictError(too_old)
-        admitted = self._cluster.admit(address, request.node_id, request.voter, left)
-        members = admitted.configuration()
+        admitted = self._cluster.admit(address, request.node_id, request.voter, left, request.voter_count)
+        members = admitted.stored()
         return msg.JoinedAnswer(
             request.id, self._node.store.identity.cluster_id, admitted.index,
-            members.voters, members.learners, members.node_ids, members.readers,
+            members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
 
     def _on_successor(self, request: msg.SupersedeRequest) -> None:

@@ -100,8 +100,8 @@ class Inspected:
 
     @property
     def removed(self) -> bool:
-        """Whether this node knows that it is no longer a member."""
-        return self.identity.address not in (*self.settled.voters, *self.settled.learners)
+        """Whether this node knows that it was removed for good."""
+        return self.settled.excludes(self.identity)
 
 
 @contextmanager
@@ -227,7 +227,7 @@ def _configurations(
     for index, command in db.execute("SELECT idx, command FROM log WHERE idx > ? ORDER BY idx", (settled.index,)):
         decoded = cmd.decode_at(index, command) if cmd.is_configuration(command) else None
         if isinstance(decoded, cmd.Configuration):
-            members = schema.Members(index, decoded.voters, decoded.learners, decoded.node_ids, decoded.readers)
+            members = schema.Members.of(index, decoded)
             if index <= committed:
                 settled = members
             else:

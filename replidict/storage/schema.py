@@ -15,6 +15,7 @@ from zlib import crc32
 
 import msgspec
 
+from replidict.autopilot_state import AutopilotState
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import Entry
 from replidict.version import LEVEL
@@ -85,6 +86,21 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
     learners: list[str]
     node_ids: dict[str, str] = {}
     readers: list[str] = []
+    autopilot: AutopilotState | None = None
+
+    @classmethod
+    def of(cls, index: int, entry: cmd.Configuration) -> Members:
+        """Return the record for the configuration in the log entry at `index`."""
+        return cls(index, entry.voters, entry.learners, entry.node_ids, entry.readers, cmd.autopilot_of(entry))
+
+    def excludes(self, node: Identity) -> bool:
+        """Whether this configuration shows that the node was removed for good. A forgotten node may come back."""
+        is_member = node.address in (*self.voters, *self.learners)
+        if self.autopilot is None:
+            return not is_member
+        if is_member:  # the leader may have given its address to another node
+            return self.node_ids.get(node.address, node.node_id) != node.node_id
+        return self.autopilot.find_forgotten(node.node_id) is None
 
 
 class Pins(msgspec.Struct, frozen=True, array_like=True):

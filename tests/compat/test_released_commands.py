@@ -64,7 +64,10 @@ RELEASED = {
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""
 
-COMMANDS = {cmd.NoOp: 1, cmd.OpenSession: 1, cmd.Batch: 1, cmd.Configuration: 1, cmd.Tick: 2, cmd.TimedBatch: 2}
+COMMANDS = {
+    cmd.NoOp: 1, cmd.OpenSession: 1, cmd.Batch: 1, cmd.Configuration: 1, cmd.Tick: 2, cmd.TimedBatch: 2,
+    cmd.AutopilotConfiguration: 4,
+}  # fmt: skip
 """The level of each command, except for `RaiseLevel`, which may be proposed at any level."""
 
 LEVELS = COMMANDS | {kind: vars(kind).get("level") for kind in (*get_args(cmd.Operation), *get_args(cmd.Write))}

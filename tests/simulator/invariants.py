@@ -11,6 +11,7 @@ The cost of each check is proportional to what has changed.
 - Membership: members change one at a time. A voter makes the change, starting from a committed configuration. Every
   node uses the last configuration in its log. A replaced disk counts as a new member. Only removed nodes stop because
   they are no longer members.
+- Never a live member evicted: see `check_autopilot`.
 - Determinism: nodes with the same applied index have the same state, including the order of keys and the sessions,
   whether they replayed the log or loaded the state.
 - Durability: what a node acknowledges is on its disk.
@@ -45,6 +46,7 @@ from replidict.protocol.peer_messages import (
 from replidict.storage import schema
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine, Observer
+from tests.simulator.check_autopilot import AutopilotChecks
 from tests.simulator.check_coordination import CoordinationChecks
 from tests.simulator.check_elections import ElectionChecks
 from tests.simulator.check_levels import LevelChecks
@@ -81,6 +83,7 @@ class Checker(Observer):
         self.watches = WatchChecks()
         self.states = StateChecks(cluster, self.logs, self.watches)
         self.coordination = CoordinationChecks(cluster)
+        self.autopilot = AutopilotChecks(cluster)
         self._views: dict[str, _View] = {}
         self.snapshots_installed = 0
 
@@ -137,6 +140,7 @@ class Checker(Observer):
         def appended(entries: Sequence[Entry]) -> None:
             self.members.appended(machine, log, entries)
             if engine.state.is_leader:
+                self.autopilot.appended(machine, entries)
                 for entry in entries:
                     self.levels.proposed(machine, entry.command)
             append(entries)
@@ -182,6 +186,7 @@ class Checker(Observer):
             self.logs.knows_its_followers(machine, view.matches)
         view.term, view.applied, view.revision = term, applied, revision
         self.states.shown(machine)
+        self.autopilot.stepped(machine)
         fresh = engine.read_index.fresh_as_of
         if fresh != float("-inf"):
             self.states.fresh(machine, fresh, applied)

@@ -122,8 +122,9 @@ class Parts:
         )
         self.transfer = LeadershipTransfer(state, outbox, log, self.read_index)
         self.reconfiguration = Reconfiguration(
-            state, outbox, log, self.replication, self.transfer, self.digest_comparison, Links(state, outbox)
-        )
+            state, outbox, log, self.replication, self.transfer, self.digest_comparison, Links(state, outbox),
+            on_newcomer=lambda address, node_id: "not replaced",
+        )  # fmt: skip
         log.follow_configuration()
         for peer in state.peers.values():
             peer.connected, peer.connections, peer.election_timeout = True, 1, TIMEOUT

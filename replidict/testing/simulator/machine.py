@@ -229,6 +229,10 @@ class Machine:
         """The release of `replidict` that the node claims to run. A change takes effect at the next start."""
         self.leader_priority = 1
         """A change takes effect at the next start."""
+        self.voter_count: int | None = None
+        """None unless the node uses `discover`. A change takes effect at the next start."""
+        self.voter = True
+        """False if the node must never get a vote. A change takes effect at the next start."""
         self.removed = False
         """Whether the node has stopped with `RemovedError`."""
         self.diskless = False
@@ -347,6 +351,10 @@ class Machine:
                 background=SimulatedBackground(cluster.loop, self._job_time, lambda *job: self.before_job(*job)),
                 snapshot_directory=self.directory,
                 leader_priority=self.leader_priority,
+                voter_count=self.voter_count,
+                voter=self.voter,
+                node_id_at=partial(cluster.node_id_at, self),
+                wall_clock=lambda: self.time,
                 wake=self.wake,
                 boot_id=self.boot_id,
             )
@@ -355,8 +363,7 @@ class Machine:
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            members = self._store.members
-            if self.address not in (*members.voters, *members.learners):  # as in `server.open_node`
+            if self._store.members.excludes(self._store.identity):  # as in `server.open_node`
                 raise removed(self.address)
             self.node.recover()
             cluster.observer.stepped(self)
@@ -587,6 +594,8 @@ class World:
         """All machines that were ever added, by address, including those whose nodes are no longer members."""
         self.clones: list[Machine] = []
         """The machines that run on a copy of another machine's disk."""
+        self.answers_at: dict[str, str] = {}
+        """The ids of nodes that are not simulated, but answer `node_id_at` in place of the machine at an address."""
         self.on_machine: list[Callable[[Machine], None]] = []
         self._disks = 0
         self.founders = addresses
@@ -614,6 +623,24 @@ class World:
         for hook in self.on_machine:
             hook(machine)
         return machine
+
+    def node_id_at(self, caller: Machine, address: str) -> Call[str]:
+        """Let a machine call an address, to find out which node answers there."""
+
+        def answer() -> str:
+            network, called, ends = self.network, self.machines.get(address), (caller.endpoint, address)
+            is_blocked = network.blocked[ends] or network.blocked[address, caller.endpoint]
+            node_id = self.answers_at.get(address) or (called.disk.node_id if called and called.reachable else None)
+            if node_id is None or is_blocked or network.refusing[frozenset(ends)]:
+                raise ReplidictError(f"no connection to {address}")
+            return node_id
+
+        def run() -> None:
+            call.run()
+
+        call = Call(answer)
+        self.loop.after(caller.rng.uniform(0.001, 0.1), run)
+        return call
 
     def start(self) -> None:
         """Start all nodes."""

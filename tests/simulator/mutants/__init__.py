@@ -27,6 +27,7 @@ E16  A write takes 100 ms: no write waits for a timer.
 from __future__ import annotations
 
 from tests.simulator.mutants import (
+    autopilot,
     connections,
     coordination,
     digest_comparison,
@@ -45,6 +46,7 @@ __all__ = [
     "MUTANTS",
     "STORY_OPTIONS",
     "Mutant",
+    "autopilot",
     "connections",
     "coordination",
     "digest_comparison",

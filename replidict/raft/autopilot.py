@@ -1,0 +1,367 @@
+"""Keeps a cluster that uses `discover` at its `voter_count`, and removes the members that are gone for good.
+
+The decisions are pure functions. `Autopilot` gives them what this node has observed, and appends the result like any
+other change of the members: one at a time, and only with a majority. So a minority never repairs itself.
+
+Rules:
+
+1. A member is *silent* while it doesn't answer the leader. If it has no connection to the leader, it is silent only
+   while no other member reports a connection to it either.
+2. Every node counts silence, so that a new leader need not start over. A node that was paused, or cut off from the
+   majority, knows nothing about that time, and does start over.
+3. If fewer than `voter_count` voters are left, not counting those that have been silent for `replace_after`, the leader
+   promotes an up-to-date standby. If there are more than `voter_count`, it demotes such silent voters, and no others.
+4. A member without a vote that was started with `discover` is *forgotten* after `forget_after` of silence. The
+   configuration keeps its node id, and the leader adds it again when it calls. An operator's removal leaves no such
+   record.
+5. A node that asks to join at a member's address replaces that member only if the member is silent and disconnected,
+   and the leader's own call to that address reaches the new node.
+6. `voter_count` is part of the configuration, so it binds every leader. A cluster adopts one when all its voters use
+   `discover`, changes it when all members that use `discover` agree on another, and drops it when none uses `discover`.
+   Members that have been silent for `replace_after` have no say in the first two.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from replidict.autopilot_state import AUTOPILOT_LEVEL, Action, AutopilotState, Forgotten, MemberChange
+from replidict.errors import ReplidictError
+from replidict.logging_thread import Logger
+from replidict.options import Options
+from replidict.raft.reconfiguration import Reconfiguration
+from replidict.raft.state import MemberSet, Peer, RaftState
+from replidict.threads import Call
+
+logger = Logger(__name__)
+
+RECONNECT = 3.0
+"""How long a healthy member may need to connect again, in seconds. A shorter silence never has consequences, whatever
+the options say."""
+
+FORGOTTEN_MAX = 256
+"""How many forgotten members may come back. With more, the configuration might not fit into the message that a
+non-member is sent."""
+
+CHANGES_MAX = 20
+"""How many automatic changes the configuration lists."""
+
+CALL_AGAIN, CALL_VALID = 1.0, 5.0
+"""How long after the start of a call to a newcomer's address a failed call is repeated, and for how long a successful
+one counts, in seconds."""
+
+# -- decisions --------------------------------------------------------------------------------------------------------
+
+
+class Observation(NamedTuple):
+    """What the leader knows about a member."""
+
+    silence: float = 0.0
+    """For how many seconds it has been silent."""
+    up_to_date: bool = False
+    """Whether it answers, keeps up with the log, and has the same state as the leader."""
+    voter_count: int | None = None
+    """The value that it was started with: 0 without `discover`, and None while it is not connected."""
+    voter: bool = True
+    """False if it was started with `discover` and `voter=False`."""
+    merit: tuple[bool, int] = (True, 1)
+    """Whether its disk has room, and its `leader_priority`. The standby with the highest merit is promoted first."""
+
+
+Observations = Mapping[str, Observation]
+
+
+class Decision(NamedTuple):
+    """The next configuration. Without an `action`, it only records how a member was started."""
+
+    members: MemberSet
+    action: Action | None = None
+    address: str | None = None
+    reason: str = ""
+
+
+def next_silence(silence: float, is_alive: bool, elapsed: float, options: Options) -> float:
+    """Return for how long a member has been silent, `elapsed` seconds after this node last looked (rule 2). A follower
+    looks at least once in two election timeouts, so a much longer gap means that it was paused or cut off."""
+    return 0.0 if is_alive or elapsed > 2 * options.election_timeout + 1.0 else silence + elapsed
+
+
+def silent_for(seconds: float, seen: Observations) -> frozenset[str]:
+    """Return the members that have been silent for at least this long."""
+    return frozenset(address for address, each in seen.items() if each.silence >= max(seconds, RECONNECT))
+
+
+def decide(members: MemberSet, seen: Observations, options: Options) -> Decision | None:
+    """Return the change that the leader should make next, or None. `seen` has every member, including the leader."""
+    lost = silent_for(options.replace_after, seen)
+    if (state := members.autopilot) is None:
+        return adopt(members, seen, lost)
+    return (
+        record_arguments(members, state, seen)
+        or change_voter_count(members, state, lost)
+        or demote(members, state, seen, lost)
+        or promote(members, state, seen, lost)
+        or forget(members, state, seen, silent_for(options.forget_after, seen))
+    )
+
+
+def adopt(members: MemberSet, seen: Observations, lost: frozenset[str]) -> Decision | None:
+    """Put a `voter_count` into the configuration once all voters use `discover`. If they disagree, take the highest."""
+    counts = [seen[address].voter_count or 0 for address in members.voters - lost]
+    if not all(counts):
+        return None
+    discovering = {address: each.voter_count for address, each in sorted(seen.items()) if each.voter_count}
+    wanted = replace(members, autopilot=AutopilotState(max(counts), discovering))
+    return Decision(wanted, "voter_count", None, f"voter_count is {max(counts)}, because all voters use discover")
+
+
+def record_arguments(members: MemberSet, state: AutopilotState, seen: Observations) -> Decision | None:
+    """Record that a member was restarted with other arguments, so that later leaders know them even if it is down."""
+    for address, each in sorted(seen.items()):
+        if each.voter_count not in (None, state.discovering.get(address, 0)):
+            changed = state.with_member(address, each.voter_count or 0)
+            return Decision(replace(members, autopilot=changed if changed.discovering else None))
+        if not each.voter and address in members.standbys:
+            return Decision(replace(members, readers=members.readers | {address}))
+    return None
+
+
+def change_voter_count(members: MemberSet, state: AutopilotState, lost: frozenset[str]) -> Decision | None:
+    """Change `voter_count` if all voters, and all other members that use `discover`, were given the same new value."""
+    counts = {state.discovering.get(address, 0) for address in (members.voters | state.discovering.keys()) - lost}
+    if len(counts) != 1 or (count := counts.pop()) in (0, state.voter_count):
+        return None
+    wanted = replace(members, autopilot=msgspec.structs.replace(state, voter_count=count))
+    reason = f"voter_count is {count} instead of {state.voter_count}, because all members were started with {count}"
+    return Decision(wanted, "voter_count", None, reason)
+
+
+def demote(members: MemberSet, state: AutopilotState, seen: Observations, lost: frozenset[str]) -> Decision | None:
+    """If there are too many voters, take the vote from the one that has been silent longest (rule 3)."""
+    if len(members.voters) <= state.voter_count or not members.voters & lost:
+        return None
+    address = max(sorted(members.voters & lost), key=lambda address: seen[address].silence)
+    wanted = replace(members, voters=members.voters - {address}, learners=members.learners | {address})
+    reason = f"{address} lost its vote, because it had been silent for {seen[address].silence:.0f} s"
+    return Decision(wanted, "demoted", address, reason)
+
+
+def promote(members: MemberSet, state: AutopilotState, seen: Observations, lost: frozenset[str]) -> Decision | None:
+    """If too few voters are left, give a vote to the best standby that is up to date (rule 3)."""
+    ready = sorted(address for address in members.standbys if seen[address].up_to_date)
+    if len(members.voters - lost) >= state.voter_count or not ready:
+        return None
+    address = max(ready, key=lambda address: seen[address].merit)
+    if len(members.voters) < state.voter_count:
+        cause = f"the cluster had {len(members.voters)} of {state.voter_count} voters"
+    else:
+        silent = min(members.voters & lost)
+        cause = f"{silent} had been silent for {seen[silent].silence:.0f} s"
+    wanted = replace(members, voters=members.voters | {address}, learners=members.learners - {address})
+    return Decision(wanted, "promoted", address, f"{address} became a voter, because {cause}")
+
+
+def forget(members: MemberSet, state: AutopilotState, seen: Observations, gone: frozenset[str]) -> Decision | None:
+    """Remove a member that is `gone`, has no vote and was started with `discover`. It may come back (rule 4)."""
+    address = min(gone & members.learners & state.discovering.keys() & members.node_ids.keys(), default=None)
+    if address is None:
+        return None
+    record = Forgotten(address, members.node_ids[address], address in members.readers)
+    state = msgspec.structs.replace(state.without(address), forgotten=[*state.forgotten, record][-FORGOTTEN_MAX:])
+    reason = f"{address} was forgotten, because it had been silent for {seen[address].silence:.0f} s"
+    return Decision(replace(members.without(address), autopilot=state), "forgotten", address, reason)
+
+
+def take_back(members: MemberSet, node_id: str, voter_count: int) -> Decision | None:
+    """Add a non-member that has called, if it is a forgotten member (rule 4)."""
+    if members.autopilot is None or (record := members.autopilot.find_forgotten(node_id)) is None:
+        return None
+    address = record.address
+    wanted = replace(
+        members,
+        learners=members.learners | {address},
+        readers=members.readers | ({address} if record.reader else set()),
+        node_ids={**members.node_ids, address: node_id},
+        autopilot=members.autopilot.with_member(address, voter_count),
+    )
+    return Decision(wanted, "returned", address, f"{address} was added again, because it came back with its data")
+
+
+def is_gone(is_connected: bool, silence: float) -> bool:
+    """Whether a member may be replaced by a node that has taken over its address (rule 5)."""
+    return not is_connected and silence >= RECONNECT
+
+
+def replace_disk(members: MemberSet, address: str, node_id: str, reached: str) -> Decision | None:
+    """Remove the member at `address` if the leader's call there has `reached` the node that wants to join (rule 5)."""
+    if reached != node_id:
+        return None
+    reason = f"{address} was removed, because a node with an empty directory has taken over its address"
+    return Decision(members.without(address), "replaced", address, reason)
+
+
+# -- autopilot --------------------------------------------------------------------------------------------------------
+
+
+NodeIdAt = Callable[[str], Call[str]]
+"""Begins a call to an address. Its result is the id of the authenticated node there, or a `ReplidictError`."""
+
+
+@dataclass
+class _Callback:
+    """The leader's call to the address of a node that wants to replace a member."""
+
+    call: Call[str]
+    began: float
+    obstacle: str
+    """What the newcomer is told until a call reaches it."""
+
+
+class Autopilot:
+    """Counts silence on every node, and makes the automatic changes on the leader."""
+
+    def __init__(
+        self,
+        state: RaftState,
+        reconfiguration: Reconfiguration,
+        level: Callable[[], int],
+        *,
+        voter_count: int | None,
+        voter: bool,
+        node_id_at: NodeIdAt | None,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        """`level` returns the cluster's feature level. `voter_count` is None unless this node was started with
+        `discover`. `node_id_at` is None for a node without a network."""
+        self._state, self._reconfiguration, self._level = state, reconfiguration, level
+        self.voter_count, self.voter = voter_count or 0, voter or not voter_count
+        self._node_id_at, self._wall_clock = node_id_at, wall_clock
+        self._check_at = self._observed_at = -inf
+        self._callbacks: dict[str, _Callback] = {}
+        self._logged = state.committed_members
+
+    def tick(self) -> None:
+        """Once per heartbeat, count silence and make the next change. Does nothing without `discover`."""
+        state = self._state
+        if (not self.voter_count and state.members.autopilot is None) or (now := state.clock()) < self._check_at:
+            return
+        self._check_at = now + state.options.heartbeat
+        self._warn_of_own_state()
+        self._callbacks = {
+            address: each
+            for address, each in self._callbacks.items()
+            if now < each.began + CALL_VALID or not each.call.done()
+        }
+        if self._count_silence(now) and state.is_leader:
+            self._carry_out(decide(state.members, self._observations(), state.options))
+
+    def _count_silence(self, now: float) -> bool:
+        """Update the silence of all peers. Returns False if this node is cut off from the majority (rule 2)."""
+        state = self._state
+        if not self._sees_majority():
+            return False
+        for peer in state.peers.values():
+            peer.silence = next_silence(peer.silence, self._is_alive(peer), now - self._observed_at, state.options)
+        self._observed_at = now
+        return True
+
+    def _sees_majority(self) -> bool:
+        state = self._state
+        return state.members.is_majority(
+            [state.address, *(each.address for each in state.peers.values() if each.connected)]
+        )
+
+    def _is_alive(self, peer: Peer) -> bool:
+        """Whether a member has shown any sign of life since this node last looked (rule 1)."""
+        state = self._state
+        if peer.connected:
+            return not state.is_leader or peer.heard_at > self._observed_at - state.options.election_timeout
+        return any(other.report is not None and peer.address in other.report.links for other in state.peers.values())
+
+    def _observations(self) -> Observations:
+        state, up_to_date = self._state, self._reconfiguration.up_to_date_standbys()
+        seen = {state.address: Observation(voter_count=self.voter_count)}
+        for address in state.members.all - {state.address}:
+            peer = state.peers[address]
+            merit = not peer.disk_full, 1 if peer.fitness is None else peer.fitness.priority
+            seen[address] = Observation(peer.silence, address in up_to_date, peer.voter_count, peer.voter, merit)
+        return seen
+
+    def _carry_out(self, decision: Decision | None) -> bool:
+        """Append the new configuration, if a change is possible now. Returns whether it was appended."""
+        if decision is None or not self._state.is_leader or self._level() < AUTOPILOT_LEVEL:
+            return False
+        wanted, action, address, reason = decision
+        if action is not None and wanted.autopilot is not None:
+            change = MemberChange(self._state.log.last_index + 1, self._wall_clock(), action, address, reason)
+            changes = [*wanted.autopilot.changes, change][-CHANGES_MAX:]
+            wanted = replace(wanted, autopilot=msgspec.structs.replace(wanted.autopilot, changes=changes))
+        return self._reconfiguration.try_change(wanted)
+
+    # -- nodes that call ----------------------------------------------------------------------------------------------
+
+    def on_non_member(self, node_id: str, voter_count: int) -> bool:
+        """Leader: add a node that has called again if it was forgotten. Returns whether a change was made. If it can't
+        be made now, it is made when the node calls again."""
+        return self._carry_out(take_back(self._state.members, node_id, voter_count))
+
+    def on_newcomer(self, address: str, node_id: str) -> str:
+        """Leader: work towards removing the member at whose address a new node wants to join (rule 5). Returns why the
+        new node must ask again."""
+        state, now = self._state, self._state.clock()
+        peer = state.peers.get(address)
+        if peer is None or self._node_id_at is None or not is_gone(peer.connected, peer.silence):
+            return (
+                f"{address} is a member already, and that node is running, or was a moment ago. This node replaces it "
+                "once it has stopped. If both are meant to run, give each its own address"
+            )
+        waiting = f"{address} is a member already, with another disk than this node's. The leader {state.address}"
+        callback = self._callbacks.get(address)
+        if callback is not None and callback.call.done() and now < callback.began + CALL_VALID:
+            try:
+                decision = replace_disk(state.members, address, node_id, callback.call.result())
+                callback.obstacle = f"{waiting} reaches a different node than this one at that address"
+            except ReplidictError as error:
+                decision, callback.obstacle = None, f"{waiting} replaces it once it can reach this node there: {error}"
+            if decision is not None:
+                self._carry_out(decision)
+                return f"{waiting} removes that member first, for which a majority of the other voters must answer"
+        if callback is None or (callback.call.done() and now >= callback.began + CALL_AGAIN):
+            obstacle = f"{waiting} is checking who runs at that address" if callback is None else callback.obstacle
+            callback = self._callbacks[address] = _Callback(self._node_id_at(address), now, obstacle)
+        return callback.obstacle
+
+    # -- logging ------------------------------------------------------------------------------------------------------
+
+    def on_committed(self, members: MemberSet) -> None:
+        """Log the automatic changes that are new in a committed configuration."""
+        address, before = self._state.address, self._logged
+        if members.index <= before.index:
+            return
+        self._logged = members
+        if members.autopilot is None and before.autopilot is not None:
+            logger.warning("%s: no member uses discover any more, so all standbys become voters", address)
+        for change in members.changes:
+            if change.index > before.index:
+                level = logging.WARNING if change.action in ("demoted", "forgotten", "replaced") else logging.INFO
+                logger.log(level, "%s: %s", address, change.reason)
+
+    def _warn_of_own_state(self) -> None:
+        state = self._state
+        members = state.members
+        if state.address not in members.all:
+            state.warn(
+                "forgotten", "this node was forgotten while it was away, and waits for the leader to add it again"
+            )
+        elif members.autopilot is not None and self.voter_count not in (0, members.autopilot.voter_count):
+            state.warn(
+                "voter_count",
+                f"this node was started with voter_count={self.voter_count}, but the cluster has "
+                f"{members.autopilot.voter_count}. It changes once all members were started with the same new value",
+            )

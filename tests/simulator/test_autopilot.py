@@ -1,0 +1,54 @@
+"""A cluster that uses `discover` looks after itself. The scenarios of single rules run in `test_mutants`."""
+
+import random
+
+import pytest
+
+from replidict.options import Options
+from tests.simulator import autopilot_scenarios as scenarios
+from tests.simulator.autopilot_scenarios import FORGET_AFTER, REPLACE_AFTER, members, wait
+from tests.simulator.run_under_faults import new_cluster
+from tests.simulator.scenarios import put, until
+
+pytestmark = pytest.mark.simulated
+
+OPTIONS = Options(heartbeat=0.2, election_timeout=0.7, log_retain=5)
+
+
+def test_every_disk_is_lost_in_turn():
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        scenarios.every_disk_is_lost_in_turn(cluster)
+
+
+def test_standbys_cause_no_extra_full_steps():
+    """A learner that is about to be promoted makes each acknowledgement a full step. A standby must not."""
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        first, _, _ = scenarios.start(cluster)
+        engine, full_steps, began = first.node.engine, [], cluster.loop.now
+        step = engine.step
+        engine.step = lambda: (full_steps.append(1), step())
+        for _ in range(100):
+            scenarios.write(cluster, first)
+        assert len(full_steps) <= 10 + 4 * (cluster.loop.now - began) / OPTIONS.heartbeat < 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_overlapping_outages_evict_no_live_member(seed):
+    """Afterwards, all five nodes are members again with their own disks, and at least three of them vote."""
+    rng = random.Random(seed)
+    with new_cluster(seed, 3, OPTIONS) as cluster:
+        scenarios.start(cluster, standbys=2)
+        before = members(cluster)
+        for number in range(10):
+            length = rng.choice((2, REPLACE_AFTER, FORGET_AFTER)) * rng.uniform(0.6, 1.6)
+            cluster.loop.after(length, scenarios.outage(cluster, rng))
+            for machine in cluster.machines.values():
+                if machine.reachable:
+                    put(machine, number, filler=machine.address)
+            wait(cluster, rng.uniform(0, 20))
+        wait(cluster, 1.6 * FORGET_AFTER)
+        until(cluster, lambda: members(cluster).node_ids == before.node_ids, "all are members")
+        assert len(members(cluster).voters) >= 3
+        for machine in cluster.machines.values():
+            scenarios.write(cluster, machine)
