@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 from threading import get_ident
 from typing import Any, NotRequired, TypedDict, Unpack
@@ -157,7 +158,7 @@ class RaftNode(LocalNode, EngineListener):
         """
         state, machine = self.engine.state, self.machine
         self.reads.ahead = False
-        if machine.coordination.clock.deadlines and state.last_applied == state.commit_index:
+        if machine.coordination.leases.expiring and state.last_applied == state.commit_index:
             for entry in state.log.entries_from(state.last_applied + 1, 0):
                 if cmd.is_tick(entry.command) and isinstance(tick := cmd.decode(entry.command), cmd.Tick):
                     self.reads.ahead = machine.hide_expired(tick.milliseconds)
@@ -221,14 +222,14 @@ class RaftNode(LocalNode, EngineListener):
             or self.feature_level.marked != self.store.format.level  # disconnect older nodes before anything is sent
             or engine.clock() >= self._full_step_due
         )
-        self.step_end.stepping = get_ident()
+        self.step_end.stepping, engine.needs_step = get_ident(), False
         try:
             if is_full:
                 self._answer_calls()
                 engine.step()
                 self.statistics.sample(self.machine.revision, engine.state.term, engine.state.leader)
             else:
-                if self.machine.coordination.clock.deadlines:
+                if self.machine.coordination.leases.expiring:
                     self._hide_expired()
                 if self.proposals.waiting or self.proposals.unsent:
                     self.proposals.step()
@@ -237,10 +238,11 @@ class RaftNode(LocalNode, EngineListener):
                     engine.read_index.tick()
                     if self.reads.new:  # no leader could be asked: a full step sets the timer for the next attempt
                         engine.needs_full_step = True
-                engine.replicate()
+                if engine.needs_replication or self.store.pending or engine.replication.commit_due < inf:
+                    engine.replicate()
             if history.newest != self.machine.revision:
                 history.follow()
-            if self.machine.coordination.clock.deadlines or self.reads.ahead:
+            if self.machine.coordination.leases.expiring or self.reads.ahead:
                 self._hide_expired()
             if not self.is_readable and self._is_as_new():
                 self.show_copy()
@@ -291,7 +293,7 @@ class RaftNode(LocalNode, EngineListener):
         for peer in engine.peers.values():  # in every step, because news of the members may have added one
             engine.transport.dropNode(peer.node)
         engine.transport.tick(engine.clock())
-        engine.needs_full_step = engine.needs_replication = False
+        engine.needs_full_step = engine.needs_replication = engine.needs_step = False
         self._timers_due = engine.clock() + LONGEST_PAUSE
         self._answer_calls()
         for feed in self.after_step:
@@ -316,6 +318,7 @@ class RaftNode(LocalNode, EngineListener):
             or self.leases.changed
             or engine.needs_full_step
             or engine.needs_replication
+            or engine.needs_step
             or (self.reads.new and self.reads.waiting)
         ):
             return float("-inf")
@@ -325,7 +328,7 @@ class RaftNode(LocalNode, EngineListener):
     @override
     def is_due(self, due: float) -> bool:
         engine = self.engine
-        return engine.needs_full_step or engine.needs_replication or engine.clock() >= due
+        return engine.needs_step or engine.needs_replication or engine.needs_full_step or engine.clock() >= due
 
     def abandon(self, failure: ReplidictError) -> None:
         """Release the files in a forked child, where the node's thread does not exist. From now on, all calls raise

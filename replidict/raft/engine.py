@@ -92,6 +92,8 @@ class Engine(SyncObj):
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
+        self.needs_step = False
+        """Set when reads may have been confirmed. That takes a step of the node, but no replication."""
         super().__init__(Node(state.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
@@ -193,9 +195,8 @@ class Engine(SyncObj):
                 replication.advance_commit_index()
                 if state.last_applied < state.commit_index:
                     self.apply()
-        began = self.clock() if self.store.pending else None
-        self.store.commit(state.commit_index)
-        if began is not None:
+        began = self.clock()
+        if self.store.commit(state.commit_index):
             self.handover.note_commit(self.clock() - began)
         if self.outbox.held:
             self.outbox.send_held()
@@ -235,7 +236,7 @@ class Engine(SyncObj):
             index = state.last_applied = entry.index
             if outcome is not None:
                 self.listener.on_outcome(outcome)
-            if machine.has_many_changes:
+            if index < last and machine.has_many_changes:
                 break
         changes = machine.take_changes()
         self.store.record(entry.term, changes)
@@ -276,11 +277,12 @@ class Engine(SyncObj):
         if peer is None:
             return
         if type(message) is not msg.AppendReply:
-            if _is_plain(message, peer, state):
-                # no step is needed after `ConfirmLeader`: its handler sends the answer itself
-                self.needs_replication = self.needs_replication or type(message) is not msg.ConfirmLeader
-            else:
+            if not _is_plain(message, peer, state):
                 self.needs_full_step = True
+            elif type(message) is msg.LeaderConfirmed:
+                self.needs_step = True
+            elif type(message) is not msg.ConfirmLeader:  # its handler sends the answer, so it needs no step
+                self.needs_replication = True
         elif (
             message.success
             and message.term == state.term

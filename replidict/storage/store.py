@@ -181,15 +181,16 @@ class Store:
         """Whether there are changes that must be on disk before messages about them are sent."""
         return self.term_pending or bool(self.log.appended) or self.log.cut_from is not None
 
-    def commit(self, commit_index: int = 0) -> None:
-        """Write all pending changes in one transaction, and return once they are on disk. Raises `StorageError`.
+    def commit(self, commit_index: int = 0) -> bool:
+        """Write all pending changes in one transaction, and return once they are on disk. Returns False if there were
+        none. Raises `StorageError`.
 
         `commit_index` is stored with the new entries. After a restart, the node applies its log up to that index.
         """
         if self._failed is not None:
             raise self._failed
         if not self.pending:
-            return
+            return False
         if self._open_files is not None:
             self._open_files.check_quickly()
         if self._nearly_full:
@@ -197,6 +198,7 @@ class Store:
                 self._commit(commit_index)
         else:
             self._commit(commit_index)
+        return True
 
     def _commit(self, commit_index: int) -> None:
         try:
@@ -214,7 +216,7 @@ class Store:
                     (e.index, e.term, e.command, commit_index, log_crc(e.index, e.term, e.command, commit_index))
                     for e in self.log.appended
                 ]
-                put(db, *schema.PUT_LOG, self.large.store_apart(rows))
+                put(db, *schema.PUT_LOG, self.large.store_apart(rows) if explicit else rows)
                 if self.format.level < LEVEL:
                     self.format.upgrade_for(self.log.appended)
             if self.term_pending:
