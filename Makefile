@@ -67,7 +67,7 @@ release: $(READY)
 $(READY): pyproject.toml
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --upgrade pip
-	$(BIN)/python -m pip install --quiet --group dev --editable '.[serve,django,apscheduler,tooz,cachelib,limits,key-value]'
+	$(BIN)/python -m pip install --quiet --group dev --editable '.[serve,django,apscheduler,tooz,cachelib,limits,key-value,patroni]'
 	touch $@
 
 clean:

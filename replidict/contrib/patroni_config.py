@@ -1,0 +1,142 @@
+"""The section `replidict:` of patroni.yml, and the environment variables that override it."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from contextlib import suppress
+from dataclasses import fields
+from typing import Any, Final
+
+import msgspec
+
+from replidict import TLS, Options, ReplicatedDict, StorageError
+from replidict.paths import expand_home
+
+SECTION: Final = "replidict"
+
+ENVIRONMENT_PREFIX: Final = "PATRONI_REPLIDICT_"
+
+_ADDED_BY_PATRONI: Final = ("namespace", "name", "scope", "loop_wait", "patronictl", "ttl", "retry_timeout")
+"""Patroni copies these settings from the top level into the section of its store."""
+
+_MEMBER_ONLY: Final = (
+    "data_dir", "address", "listen", "peers", "join", "discover", "voter", "voter_count", "leader_priority",
+)  # fmt: skip
+
+
+class _Certificates(msgspec.Struct, forbid_unknown_fields=True):
+    cert: str
+    key: str
+    ca: str
+    names: str | list[str] = []
+
+
+class Section(msgspec.Struct, forbid_unknown_fields=True):
+    """The settings of an embedded member, or of a client. Most are arguments of `ReplicatedDict`."""
+
+    data_dir: str | None = None
+    address: str | None = None
+    listen: str | None = None
+    peers: str | list[str] | None = None
+    join: str | None = None
+    discover: str | list[str] | None = None
+    voter: bool | None = None
+    voter_count: int | None = None
+    leader_priority: int | None = None
+    connect: str | list[str] | None = None
+    secret: str | None = None
+    secret_file: str | None = None
+    tls: _Certificates | None = None
+    insecure: bool = False
+    options: dict[str, Any] = {}
+
+    @classmethod
+    def parse(cls, section: object) -> Section:
+        """Convert the section, as Patroni has read it. Raises `ValueError` for an unknown setting or a wrong type. The
+        message contains no value, which might be the secret."""
+        if isinstance(section, dict):
+            section = {name: value for name, value in section.items() if name not in _ADDED_BY_PATRONI}
+        try:
+            return msgspec.convert(section or {}, cls, strict=False)  # environment variables are strings
+        except msgspec.ValidationError as error:
+            raise ValueError(f"{error}. The settings are {', '.join(cls.__struct_fields__)}") from None
+
+    def arguments(self, *, patronictl: bool = False) -> dict[str, Any]:
+        """Return the arguments for `open_dict`. Raises `ValueError` if the settings don't fit together.
+
+        patronictl always connects. With a member's settings, it tries all the addresses that they name.
+        """
+        member = {name: value for name in _MEMBER_ONLY if (value := getattr(self, name)) is not None}
+        if patronictl:
+            addresses = _listed(self.connect) or [
+                each for given in (self.address, self.peers, self.join, self.discover) for each in _listed(given)
+            ]
+        elif (addresses := _listed(self.connect)) and member:
+            raise ValueError(f"`connect` is for a client, and `{next(iter(member))}` for a member: remove one of them")
+        if addresses:
+            for address in addresses:
+                if not re.fullmatch(r"\S+:\d{1,5}", address):
+                    raise ValueError(f"{address!r} is not an address: write it as host:port")
+            return {"connect": addresses, **self._common()}
+        if not (self.data_dir and self.address):
+            raise ValueError("give `data_dir` and `address` to run a member, or `connect` to use other machines")
+        if not {"peers", "discover", "join"} & member.keys():
+            # Otherwise each machine would found a cluster of its own, and have a primary of its own.
+            raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
+        member |= {name: _listed(member[name]) for name in ("peers", "discover") if name in member}
+        return {"path": member.pop("data_dir"), "share": True, **member, **self._common()}
+
+    def check(self) -> None:
+        """Raise `ValueError` or `SecurityError` if the settings are wrong. Touches neither `data_dir` nor the
+        network."""
+        arguments = self.arguments()
+        if "path" in arguments:
+            # The constructor checks all its arguments first, and only then finds that a file is not a directory.
+            with tempfile.NamedTemporaryFile() as file, suppress(StorageError):
+                arguments.update(path=file.name, share=False)
+                ReplicatedDict(**arguments).close()
+        for path in (self.tls.cert, self.tls.key, self.tls.ca) if self.tls else ():
+            _read(path, "tls")
+
+    def _common(self) -> dict[str, Any]:
+        """Return the arguments that both members and clients take."""
+        if self.secret is not None and self.secret_file is not None:
+            raise ValueError("give either `secret` or `secret_file`, not both")
+        if unknown := self.options.keys() - {field.name for field in fields(Options)}:
+            raise ValueError(f"`options` has no setting {', '.join(sorted(unknown))}")
+        tls = self.tls and TLS(cert=self.tls.cert, key=self.tls.key, ca=self.tls.ca, names=_listed(self.tls.names))
+        secret = self.secret if self.secret_file is None else _read(self.secret_file, "secret_file")
+        options = msgspec.convert(self.options, Options, strict=False)
+        return {"secret": secret, "tls": tls, "insecure": self.insecure, "options": options}
+
+
+def _listed(value: str | list[str] | None) -> list[str]:
+    """Return a list that may have been written as one string with commas."""
+    return value if isinstance(value, list) else [each.strip() for each in (value or "").split(",") if each.strip()]
+
+
+def _read(path: str, setting: str) -> str | bytes:
+    """Read a file as the command reads `--secret-file`: as text if it is UTF-8, and without surrounding whitespace."""
+    try:
+        return expand_home(path).read_text("utf-8").strip()
+    except UnicodeDecodeError:
+        return expand_home(path).read_bytes().strip()
+    except OSError as error:
+        raise ValueError(f"`{setting}`: can't read {path}: {error.strerror}") from None
+
+
+def pop_environment() -> dict[str, Any]:
+    """Return the settings that environment variables give. Like Patroni, remove those variables, so that PostgreSQL,
+    callbacks and other child processes don't inherit the secret."""
+    section: dict[str, Any] = {}
+    for variable in [each for each in os.environ if each.startswith(ENVIRONMENT_PREFIX)]:
+        name = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
+        if value := os.environ.pop(variable):
+            group, _, inner = name.partition("_")
+            if group in ("tls", "options") and inner:
+                section.setdefault(group, {})[inner] = value
+            else:
+                section[name] = value
+    return section

@@ -1,0 +1,58 @@
+"""The commands `replidict-patroni` and `replidict-patronictl`: Patroni's own commands, with replidict as a store.
+
+Patroni starts PostgreSQL through `multiprocessing`, whose new interpreter imports the command's script again. So
+importing this module must start nothing. It must also work without Patroni, to tell the user what to install.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+from typing import Final
+
+TESTED: Final = "4.1"
+"""The release series of Patroni that the extra `patroni` pins."""
+
+
+@contextmanager
+def _installed() -> Iterator[None]:
+    """Add the store to Patroni, and report the store's errors without a traceback."""
+    advice = "Install it in the same environment as replidict: pip install 'replidict[patroni]'"
+    if find_spec("patroni") is None:
+        sys.exit(f"This command needs Patroni. {advice}")
+    from patroni.version import __version__
+
+    if not __version__.startswith(f"{TESTED}."):
+        sys.exit(f"This command needs Patroni {TESTED}, but found {__version__}. {advice}")
+    from patroni.exceptions import DCSError, PatroniFatalException
+
+    from replidict.contrib.patroni import install
+
+    install()
+    try:
+        yield
+    except (DCSError, PatroniFatalException) as error:
+        sys.exit(f"Error: {error.value}")
+
+
+def patroni() -> None:
+    """Run `patroni`."""
+    with _installed():
+        from patroni.__main__ import main
+
+        if os.getpid() == 1:
+            # In a container, Patroni acts as init, and runs in a child. Only a forked child inherits the store.
+            multiprocessing.set_start_method("fork")
+        main()
+
+
+def patronictl() -> None:
+    """Run `patronictl`."""
+    with _installed():
+        from patroni.ctl import ctl
+
+        ctl()

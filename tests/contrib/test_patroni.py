@@ -1,0 +1,378 @@
+"""The store for Patroni: what Patroni expects of a DCS, the section `replidict:`, and the launchers."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+import tomllib
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+import yaml
+from patroni.exceptions import DCSError, PatroniFatalException
+
+from replidict import NotCommitted, Options, OutcomeUnknown, ReplicatedDict
+from replidict.contrib.patroni_config import Section, pop_environment
+from replidict.contrib.patroni_launchers import TESTED
+from replidict.testing import Cluster, fail_next
+from replidict.testing.cluster import free_addresses
+from tests.support.clusters import wait_until
+from tests.support.patroni import configuration, script_of
+
+# isort: split
+from patroni.postgresql.mpp import get_mpp
+
+from replidict.contrib.patroni import ReplidictDCS
+
+SECRET = "the secret of this test"
+LEADER = "/service/test/leader"
+MEMBER = {"data_dir": "data", "address": "127.0.0.1:7000", "peers": ["127.0.0.1:7001"]}
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(1, timeout=60) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def start():
+    """A function that creates a store as Patroni does, from a name and the settings of the section."""
+    with ExitStack() as stack:
+
+        def start(name, group=None, **section):
+            mpp = get_mpp({} if group is None else {"citus": {"group": group, "database": "citus"}})
+            general = {"scope": "test", "name": name, "ttl": 600, "loop_wait": 60, "retry_timeout": 60}
+            return stack.enter_context(closing(ReplidictDCS(general | section, mpp)))
+
+        yield start
+
+
+@pytest.fixture
+def client(cluster, start):
+    return lambda name, **section: start(name, connect=[address_of(cluster)], **section)
+
+
+def address_of(cluster):
+    return cluster[0].members()[0].address
+
+
+def renew(dcs, lsn=None):
+    return dcs.update_leader(dcs.get_cluster(), lsn)
+
+
+# -- what Patroni expects of a store ----------------------------------------------------------------------------------
+
+
+def test_another_patroni_reads_all_that_one_has_written(client):
+    a, b = client("a"), client("b")
+    assert b.get_cluster().is_empty()
+    assert a.initialize() and not b.initialize()
+    assert b.get_cluster().initialize == ""
+    assert a.initialize(create_new=False, sysid="42")
+    assert a.take_leader() and a.touch_member({"state": "running"}) and b.touch_member({"state": "starting"})
+    assert a.set_config_value('{"ttl": 30}') and a.set_history_value('[[1, 2, "why"]]') and a.manual_failover("a", "b")
+    assert a.write_sync_state("a", ["b"], 1)
+    assert a.update_leader(a.get_cluster(), 7, failsafe={"a": "url"})
+
+    seen = b.get_cluster()
+    assert (seen.initialize, seen.config.data, seen.history.lines) == ("42", {"ttl": 30}, [[1, 2, "why"]])
+    assert (seen.leader.name, seen.leader.data, seen.status.last_lsn) == ("a", {"state": "running"}, 7)
+    assert {member.name: member.state for member in seen.members} == {"a": "running", "b": "starting"}
+    assert (seen.failover.leader, seen.failover.candidate, seen.failsafe) == ("a", "b", {"a": "url"})
+    assert (seen.sync.leader, seen.sync.voters, seen.sync.quorum) == ("a", ["b"], 1)
+    assert a.cancel_initialization() and b.get_cluster().initialize is None
+
+
+def test_only_its_holder_renews_or_deletes_the_leader_key(client):
+    a, b = client("a"), client("b")
+    assert a.attempt_to_acquire_leader() and not b.attempt_to_acquire_leader()
+    leader = b.get_cluster().leader
+    assert not renew(b) and not b.delete_leader(leader)
+    assert renew(a) and b.get_cluster().leader.name == "a"
+    assert a.delete_leader(leader) and b.get_cluster().leader is None
+
+
+def test_a_hung_patroni_loses_its_keys_although_its_process_lives(cluster, client):
+    a, b = client("a"), client("b")
+    assert a.attempt_to_acquire_leader() and a.touch_member({})
+    cluster.clock.advance(400)
+    assert renew(a)
+    cluster.clock.advance(400)
+    seen = a.get_cluster()
+    assert (seen.leader.name, seen.members) == ("a", [])
+
+    cluster.clock.advance(400)
+    assert b.get_cluster().leader is None
+    assert a.update_leader(seen, None), "nobody else has taken the key"
+    cluster.clock.advance(800)
+    assert b.attempt_to_acquire_leader() and not a.update_leader(seen, None)
+
+
+def test_writes_with_an_old_version_fail(client):
+    """Synchronous and quorum mode chain their writes, each with the version that the previous one returned."""
+    a = client("a")
+    first = a.write_sync_state("a", None, 0)
+    second = a.write_sync_state("a", ["b"], 0, first.version)
+    assert second == a.get_cluster().sync
+    assert a.write_sync_state("b", None, 0, first.version) is None
+    assert not a.delete_sync_state(first.version) and a.get_cluster().sync == second
+    assert a.delete_sync_state(second.version) and a.get_cluster().sync.is_empty
+
+    for write, key in ((a.set_config_value, "config"), (a.set_failover_value, "failover")):
+        assert write("{}")
+        version = getattr(a.get_cluster(), key).version
+        assert write("{}", version) and not write("{}", version)
+
+
+WRITES = {
+    "acquire": lambda dcs: dcs.attempt_to_acquire_leader(),
+    "renew": renew,
+    "take": lambda dcs: dcs.take_leader(),
+    "release": lambda dcs: dcs.delete_leader(dcs.get_cluster().leader),
+    "initialize": lambda dcs: dcs.initialize(),
+    "cancel": lambda dcs: dcs.cancel_initialization(),
+    "config": lambda dcs: dcs.set_config_value("{}", 1),
+    "failover": lambda dcs: dcs.manual_failover("a", "b"),
+    "history": lambda dcs: dcs.set_history_value("[]"),
+    "sync": lambda dcs: dcs.write_sync_state("a", None, 0, 1),
+    "delete sync": lambda dcs: dcs.delete_sync_state(1),
+    "status": lambda dcs: dcs.write_leader_optime(1),
+    "failsafe": lambda dcs: dcs.write_failsafe({"a": "url"}),
+    "remove": lambda dcs: dcs.delete_cluster(),
+}
+
+
+@pytest.mark.parametrize(("error", "applied"), [(OutcomeUnknown, True), (OutcomeUnknown, False), (NotCommitted, False)])
+def test_an_unknown_outcome_is_a_dcs_error(d, start, monkeypatch, caplog, error, applied):
+    monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
+    a = start("a", **MEMBER)
+    for name, write in WRITES.items():
+        assert a.take_leader()
+        fail_next(d, error, applied=applied)
+        with pytest.raises(DCSError) as raised:
+            write(a)
+        assert isinstance(raised.value.__cause__, error), name
+    assert str(raised.value.__cause__) in caplog.text
+
+    # An error from this call would keep Patroni from stopping PostgreSQL.
+    fail_next(d, error, applied=applied)
+    assert a.touch_member({}) is False
+
+
+def test_without_a_majority_calls_fail_after_the_current_retry_timeout(start):
+    with Cluster(3) as cluster:
+        a = start("a", connect=[member.address for member in cluster[0].members()], retry_timeout=600)
+        assert a.take_leader()
+        seen = a.get_cluster()
+        a.set_retry_timeout(0.1)
+        cluster.partition([0], [1], [2])
+        began = time.monotonic()
+        for call in (a.get_cluster, a.attempt_to_acquire_leader, lambda: a.update_leader(seen, None)):
+            with pytest.raises(DCSError):
+                call()
+        assert time.monotonic() - began < 20, "neither the old timeout nor the dict's default was used"
+
+
+def test_only_changed_values_wake_patroni(cluster, client, monkeypatch):
+    a, b = client("a"), client("b")
+    assert a.attempt_to_acquire_leader()
+    assert a.watch(None, 60) and b.watch(None, 60)
+
+    # The watching threads look at changes in order. When one has seen this key, it has dealt with all earlier ones.
+    seen, is_urgent = [], ReplidictDCS._is_urgent
+    monkeypatch.setattr(ReplidictDCS, "_is_urgent", lambda dcs, e: seen.append(e.key) or is_urgent(dcs, e))
+
+    def woken():
+        seen.clear()
+        cluster[0].increment("/service/test/mark")
+        wait_until(lambda: seen.count("/service/test/mark") == 2, "both have seen all changes")
+        return a.watch(None, 0), b.watch(None, 0)
+
+    for lsn in range(3):
+        assert renew(a) and a.touch_member({"xlog_location": lsn}) and b.touch_member({"xlog_location": lsn})
+    assert woken() == (False, False)
+    assert renew(a, lsn=7)
+    assert woken() == (False, True)
+    assert b.set_config_value("{}")
+    assert woken() == (True, True)
+    cluster.clock.advance(700)
+    assert woken() == (True, True)
+    assert LEADER not in cluster[0]
+
+
+def test_a_reload_applies_the_ttl_at_once_and_reports_what_needs_a_restart(cluster, client, caplog):
+    a = client("a")
+    reloaded = {"ttl": 9000, "loop_wait": 1000, "retry_timeout": 60, "replidict": {"connect": [address_of(cluster)]}}
+    a.reload_config(reloaded)
+    assert a.watch(None, 0) and "Restart" not in caplog.text
+    assert a.take_leader() and cluster[0].ttl(LEADER) > 8000
+    a.reload_config(reloaded | {"replidict": {"connect": "127.0.0.1:1"}})
+    assert "Restart Patroni" in caplog.text and not a.watch(None, 0)
+
+
+def test_citus_groups_and_scopes_are_separate(cluster, client):
+    coordinator, worker, other = client("c", group=0), client("w", group=1), client("o", scope="test2")
+    assert all(dcs.attempt_to_acquire_leader() for dcs in (coordinator, worker, other))
+    seen = coordinator.get_cluster()
+    assert (seen.leader.name, {group: each.leader.name for group, each in seen.workers.items()}) == ("c", {1: "w"})
+    assert (worker.get_cluster().leader.name, worker.get_mpp_coordinator().leader.name) == ("w", "c")
+    assert worker.delete_cluster()
+    assert sorted(cluster[0]) == ["/service/test/0/leader", "/service/test2/leader"]
+
+
+def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(start, tmp_path):
+    [address] = free_addresses(1)
+    a = start("a", connect=address, retry_timeout=0.2)
+    with pytest.raises(DCSError, match=address):
+        a.get_cluster()
+
+    def acquires():
+        try:
+            return a.attempt_to_acquire_leader()
+        except DCSError:
+            return False
+
+    a.set_retry_timeout(60)
+    for directory in ("first", "second"):
+        with ReplicatedDict(tmp_path / directory, address=address) as node:
+            wait_until(acquires, "the client uses the new cluster")
+            assert node.get(LEADER, linearizable=True) == "a"
+            assert a.watch(None, 60)
+
+
+# -- the section ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("protection", ["secret", "secret_file", "tls"])
+@pytest.mark.parametrize("founding", ["peers"])
+def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certificates, protection, founding):
+    (tmp_path / "secret").write_text(f"{SECRET}\n")
+    tls = {name: str(getattr(certificates.good, name)) for name in ("cert", "key", "ca")}
+    common = {protection: {"secret": SECRET, "secret_file": str(tmp_path / "secret"), "tls": tls}[protection]}
+    [address] = free_addresses(1)
+    section = {"address": address, founding: [address], **common}
+    section |= {"voter_count": 1} if founding == "discover" else {}
+    assert start("a", data_dir=str(tmp_path / "a"), **section).attempt_to_acquire_leader()
+
+    assert start("b", connect=address, **common).get_cluster().leader.name == "a"
+    assert start("test", patronictl=True, data_dir=str(tmp_path / "ctl"), **section).get_cluster().leader.name == "a"
+    assert not (tmp_path / "ctl").exists()
+    with ReplicatedDict.attach(tmp_path / "a") as attached:
+        assert attached.get(LEADER, linearizable=True) == "a"
+    with pytest.raises(PatroniFatalException, match="secret"):
+        start("c", connect=address, secret="another secret")
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        (None, "give `data_dir` and `address`"),
+        ("127.0.0.1:7000", "Expected `object`"),
+        (MEMBER | {"peer": []}, "unknown field `peer`. The settings are data_dir, "),
+        (MEMBER | {"connect": "127.0.0.1:7000"}, "`connect` is for a client, and `data_dir` for a member"),
+        (MEMBER | {"peers": None}, "needs `peers`, `discover` or `join`"),
+        (MEMBER | {"peers": ["127.0.0.1"]}, "peers"),
+        (MEMBER | {"secret": "short"}, "secret"),
+        (MEMBER | {"secret": 123456789}, r"Expected `str \| null`, got `int` - at `\$.secret`"),
+        (MEMBER | {"secret": SECRET, "secret_file": "file"}, "not both"),
+        (MEMBER | {"secret_file": "missing"}, "can't read missing"),
+        (MEMBER | {"options": {"hartbeat": 1}}, "no setting hartbeat"),
+        (MEMBER | {"options": {"heartbeat": -1}}, "heartbeat"),
+        ({"connect": ["localhost"]}, "host:port"),
+        ({"connect": "127.0.0.1:7000", "tls": {"cert": "missing", "key": "k", "ca": "c"}}, "can't read missing"),
+    ],
+)
+def test_wrong_settings_are_explained(section, message):
+    with pytest.raises(ValueError, match=message):
+        Section.parse(section).check()
+
+
+def test_every_setting_has_an_environment_variable(monkeypatch):
+    variables = {
+        "DATA_DIR": "data", "ADDRESS": "a:1", "DISCOVER": "a:1, b:1", "VOTER_COUNT": "3", "SECRET": "12345678",
+        "INSECURE": "false", "OPTIONS_ELECTION_TIMEOUT": "2", "LISTEN": "",
+        "TLS_CERT": "/c", "TLS_KEY": "/k", "TLS_CA": "/ca", "TLS_NAMES": "x,y",
+    }  # fmt: skip
+    for name, value in variables.items():
+        monkeypatch.setenv(f"PATRONI_REPLIDICT_{name}", value)
+    arguments = Section.parse(pop_environment()).arguments()
+    tls = arguments.pop("tls")
+    assert (tls.cert, tls.key, tls.ca, list(tls.names)) == ("/c", "/k", "/ca", ["x", "y"])
+    assert arguments == {
+        "path": "data", "share": True, "address": "a:1", "discover": ["a:1", "b:1"], "voter_count": 3,
+        "secret": "12345678", "insecure": False, "options": Options(election_timeout=2),
+    }  # fmt: skip
+    assert "PATRONI_REPLIDICT_SECRET" not in os.environ
+
+
+# -- the launchers ----------------------------------------------------------------------------------------------------
+
+
+def launch(command, *arguments, before="", **variables):
+    """Run a launcher, after the statements in `before`. Returns its exit status and all its output."""
+    line = [sys.executable, "-c", f"import sys\n{before}\n{script_of(command)}", *map(str, arguments)]
+    done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=120)
+    return done.returncode, done.stdout + done.stderr
+
+
+@pytest.fixture
+def patroni_yml(tmp_path):
+    """A function that writes a configuration. Patroni's validator only needs PostgreSQL's programs to exist."""
+    (programs := tmp_path / "bin").mkdir()
+    for name in ("pg_ctl", "initdb", "pg_controldata", "pg_basebackup", "postgres", "pg_isready"):
+        (programs / name).touch(0o755)
+
+    def write(section, **more):
+        config = configuration("a", tmp_path, section, programs)
+        for part in (config["restapi"], config["postgresql"]):
+            part["connect_address"] = "db.example:1"  # the validator refuses loopback; nothing connects to this
+        (tmp_path / "patroni.yml").write_text(yaml.safe_dump(config | more))
+        return tmp_path / "patroni.yml"
+
+    return write
+
+
+def test_validate_config_checks_the_section_and_the_rest(patroni_yml, tmp_path):
+    section = MEMBER | {"data_dir": str(tmp_path / "node"), "secret": SECRET}
+    assert launch("replidict-patroni", "--validate-config", patroni_yml(section)) == (0, "")
+    assert not (tmp_path / "node").exists()
+
+    file = patroni_yml(section, scope=1)
+    status, output = launch("replidict-patroni", "--validate-config", file, PATRONI_REPLIDICT_ADDRESS="nowhere")
+    assert status == 1 and "scope 1 is not a string" in output and "bad address 'nowhere'" in output
+    assert SECRET not in output
+
+
+def test_patroni_refuses_two_stores(patroni_yml):
+    status, output = launch("replidict-patroni", patroni_yml(MEMBER, etcd3={"host": "127.0.0.1:1"}))
+    assert status == 1 and "Traceback" not in output
+    assert output.endswith("Error: replidict: the section `etcd3` configures another store: remove one of the two\n")
+
+
+def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
+    assert client("a").set_config_value('{"ttl": 45}')
+    variables = {"PATRONI_REPLIDICT_CONNECT": address_of(cluster), "XDG_CONFIG_HOME": str(tmp_path)}
+    assert launch("replidict-patronictl", "edit-config", "test", "--force", "-s", "ttl=50", **variables)[0] == 0
+    assert json.loads(cluster[0]["/service/test/config"]) == {"ttl": 50}
+
+    status, output = launch("replidict-patronictl", "list", "test", **variables, PATRONI_REPLIDICT_SECRET=SECRET)
+    assert status == 1 and "secret" in output and "Traceback" not in output
+
+
+@pytest.mark.parametrize("command", ["replidict-patroni", "replidict-patronictl"])
+def test_the_launchers_say_what_to_install(command):
+    for before in ("sys.modules['patroni'] = None", "import patroni.version as v; v.__version__ = '4.10.0'"):
+        status, output = launch(command, "--help", before=before)
+        assert status == 1 and output.startswith("This command needs Patroni")
+        assert output.endswith("pip install 'replidict[patroni]'\n")
+
+
+def test_the_launchers_accept_the_series_that_the_extra_pins():
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    [pinned] = project["optional-dependencies"]["patroni"]
+    assert pinned.partition("~=")[2].startswith(f"{TESTED}.")

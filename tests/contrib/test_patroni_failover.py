@@ -1,0 +1,45 @@
+"""Three real Patronis with real PostgreSQL, each with an embedded member."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.patroni import machines, postgresql_programs, primary_of, wait_for
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        postgresql_programs() is None, reason="PostgreSQL's initdb was not found: apt-get install postgresql"
+    ),
+]
+
+
+def test_a_lost_primary_is_replaced_and_a_primary_without_a_majority_demotes_itself():
+    with machines(3, secret="the secret of this test") as running:
+        first = primary_of(running)
+        wait_for(
+            lambda: sorted(first.roles().values()) == ["Leader", "Replica", "Sync Standby"], "both replicas have joined"
+        )
+        assert first.query("CREATE TABLE orders AS SELECT generate_series(1, 1000) AS number") == []
+        commands = [" ".join(process.cmdline()) for process in first.processes()]
+        for part in ("replidict-patroni", "bin/postgres", "replidict/server"):
+            assert any(part in command for command in commands), f"{part} must be among the killed processes"
+
+        first.kill()
+        running = [machine for machine in running if machine is not first]
+        second = primary_of(running)
+        [last] = [machine for machine in running if machine is not second]
+        assert second.query("INSERT INTO orders VALUES (1001)") == []
+        rows = [(number,) for number in range(1, 1002)]
+        assert second.query("SELECT number FROM orders ORDER BY 1") == rows
+        wait_for(lambda: last.query("SELECT number FROM orders ORDER BY 1") == rows, "the replica follows")
+        # patronictl also works with the configuration of the machine that is down.
+        wait_for(lambda: first.roles().get(second.name) == "Leader", "patronictl lists the new primary")
+
+        before = len(second.log.read_text())
+        last.kill()
+        wait_for(lambda: second.query("SELECT pg_is_in_recovery()") == [(True,)], "the primary is read-only")
+        assert "demoting self because DCS is not accessible" in second.log.read_text()[before:]
+        assert second.query("INSERT INTO orders VALUES (1002)") is None
+        assert second.query("SELECT number FROM orders ORDER BY 1") == rows
+        assert not [each.name for each in (first, second, last) if "report it as a BUG" in each.log.read_text()]
