@@ -43,7 +43,6 @@ from replidict import (
     StorageError,
     Transaction,
     Versioned,
-    Watch,
 )
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
@@ -110,8 +109,7 @@ class ReplidictDCS(AbstractDCS):
                 d = self._dict = open_dict(**self._arguments, timeout=max(0.0, deadline - time.monotonic()))
                 d.on_stop(lambda _: self.close())
                 if not self._ctl:
-                    watch = d.watch(prefix=self.client_path(""), resync=True)
-                    threading.Thread(target=self._wake, args=(d, watch), name="replidict-patroni", daemon=True).start()
+                    threading.Thread(target=self._wake, args=(d,), name="replidict-patroni", daemon=True).start()
             return d
         finally:
             self._opening.release()
@@ -329,16 +327,22 @@ class ReplidictDCS(AbstractDCS):
         finally:
             self.event.clear()
 
-    def _wake(self, d: Dict, watch: Watch[str, str]) -> None:
-        """Wake Patroni's loop after each change that it should act on, until the dict is closed or stops."""
-        try:
-            with watch:
-                for change in watch:
-                    if change.kind == "snapshot" or any(map(self._is_urgent, change.events)):
-                        self.event.set()
-        except ReplidictError as error:
-            if self._dict is d:
-                logger.warning("%s: no longer watching for changes: %s", SECTION, error)
+    def _wake(self, d: Dict) -> None:
+        """Wake Patroni's loop once the dict is ready, and after each change that Patroni should act on. Returns when
+        the dict is closed or stops."""
+        while self._dict is d:
+            try:
+                d.barrier(timeout=self._ttl)  # after a crash, a node can't be watched until it has heard from a leader
+                with d.watch(prefix=self.client_path(""), snapshot=True, resync=True) as watch:
+                    for change in watch:
+                        if change.kind == "snapshot" or any(map(self._is_urgent, change.events)):
+                            self.event.set()
+            except ReadTimeout:
+                continue
+            except ReplidictError as error:
+                if self._dict is d:
+                    logger.warning("%s: no longer watching for changes: %s", SECTION, error)
+                return
 
     def _is_urgent(self, event: Event[str, str]) -> bool:
         """Whether Patroni should start its next cycle now. It does so for the same changes as with etcd."""

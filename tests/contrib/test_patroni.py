@@ -9,8 +9,10 @@ import sys
 import time
 import tomllib
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 import yaml
 from patroni.exceptions import DCSError, PatroniFatalException
@@ -54,7 +56,14 @@ def start():
 
 @pytest.fixture
 def client(cluster, start):
-    return lambda name, **section: start(name, connect=[address_of(cluster)], **section)
+    """Like `start`, for a client of the cluster. A store wakes Patroni once, when it begins to watch."""
+
+    def client(name, **section):
+        dcs = start(name, connect=[address_of(cluster)], **section)
+        assert dcs.watch(None, 60)
+        return dcs
+
+    return client
 
 
 def address_of(cluster):
@@ -210,9 +219,9 @@ def test_a_reload_applies_the_ttl_at_once_and_reports_what_needs_a_restart(clust
     reloaded = {"ttl": 9000, "loop_wait": 1000, "retry_timeout": 60, "replidict": {"connect": [address_of(cluster)]}}
     a.reload_config(reloaded)
     assert a.watch(None, 0) and "Restart" not in caplog.text
-    assert a.take_leader() and cluster[0].ttl(LEADER) > 8000
     a.reload_config(reloaded | {"replidict": {"connect": "127.0.0.1:1"}})
     assert "Restart Patroni" in caplog.text and not a.watch(None, 0)
+    assert a.take_leader() and cluster[0].ttl(LEADER) > 8000
 
 
 def test_citus_groups_and_scopes_are_separate(cluster, client):
@@ -243,6 +252,27 @@ def test_a_client_waits_for_its_cluster_and_follows_one_that_was_founded_again(s
             wait_until(acquires, "the client uses the new cluster")
             assert node.get(LEADER, linearizable=True) == "a"
             assert a.watch(None, 60)
+
+
+def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_back(start, tmp_path):
+    peers = free_addresses(2)
+    section = {"data_dir": str(tmp_path / "a"), "address": peers[0], "peers": peers}
+    other = partial(ReplicatedDict, tmp_path / "b", address=peers[1], peers=peers, timeout=60)
+    with other():
+        a = start("a", **section)
+        assert a.take_leader()
+    [node] = [each for each in psutil.process_iter(["cmdline"]) if section["data_dir"] in (each.info["cmdline"] or ())]
+    node.kill()
+    a.close()
+
+    a = start("a", **section)
+    a.set_retry_timeout(0.1)
+    with pytest.raises(DCSError):
+        a.get_cluster()
+    with other() as b:
+        assert a.watch(None, 60)
+        del b[LEADER]
+        assert a.watch(None, 60)
 
 
 # -- the section ------------------------------------------------------------------------------------------------------
