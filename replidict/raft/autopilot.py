@@ -355,7 +355,7 @@ class Autopilot:
     def _warn_of_own_state(self) -> None:
         state = self._state
         members = state.members
-        if state.address not in members.all:
+        if members.has_forgotten(state.store.identity.node_id):
             state.warn(
                 "forgotten", "this node was forgotten while it was away, and waits for the leader to add it again"
             )
