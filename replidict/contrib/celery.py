@@ -1,0 +1,346 @@
+"""`Scheduler`: lets Celery beat run on several machines. One beat sends the tasks, and another takes over if it fails.
+
+The schedule comes from Celery's configuration, as usual. The dict has only the sender's name, under `PREFIX/sender`,
+and each entry's last run, under `PREFIX/runs/NAME`.
+
+Rules:
+
+1. A beat *claims* a run before it sends it: it records the run, on the condition that the entry's record is unchanged.
+   Only one claim can succeed, so no run is sent twice, even if two beats both believe that they are the sender.
+2. The sender's key has a ttl, and is renewed by beat's own loop. A lock would be renewed by the node's thread, so a
+   beat that hangs in a call to the broker would keep it.
+3. A beat connects to the broker before it claims anything. While the broker is down, runs therefore stay due.
+4. A beat sends a run only if the record still shows its claim. So it finds out whether a claim with an unknown outcome
+   was applied, and after a pause it drops a run that a later one has superseded.
+5. SIGTERM and SIGINT are delayed between a claim and the end of sending, so that a normal shutdown loses no run.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import signal
+import socket
+import threading
+import time
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from datetime import datetime
+from types import FrameType
+from typing import Any, TypedDict
+
+from celery import Celery, beat
+from celery.beat import ScheduleEntry
+from celery.exceptions import ImproperlyConfigured
+from celery.schedules import crontab, solar
+from typing_extensions import override
+
+from replidict import ClosedError, EncodingError, ReplidictError, SecurityError, StorageError
+from replidict.contrib.keys import fitted
+from replidict.contrib.opened import opener
+
+__all__ = ["Scheduler"]
+
+logger = logging.getLogger(__name__)
+
+LIFETIME, RENEWAL, POLL = 0.5, 0.15, 0.05
+"""As fractions of `ttl`: how long the sender's key lasts, how often it is renewed, and how often a standby checks it.
+The rest of `ttl` is left for an election, in case the sender's machine was also the leader of the cluster."""
+
+KEEP_REMOVED = 24 * 3600.0
+"""How long the record of an entry is kept once the sender's schedule lacks it, in seconds. During a deployment, other
+beats may still have that entry, or may already have it."""
+
+SHUTDOWN_WAIT = 3.0
+"""How long a shutdown waits for a run to be sent, and for each step of resigning, in seconds."""
+
+LOG_EVERY = 10.0
+"""The minimum time between two log messages about an outage, in seconds."""
+
+
+class _Record(TypedDict):
+    """The last run of an entry. It has only strings and numbers, so that any codec can store it."""
+
+    last_run_at: str
+    total_run_count: int
+    schedule: str
+    by: str
+
+
+class Scheduler(beat.Scheduler):
+    """A scheduler for Celery beat that runs on several machines: `celery beat -S replidict.contrib.celery:Scheduler`.
+
+    One beat sends the tasks, and the times of the last runs are replicated. Each run is sent at most once. A run is
+    lost if the sender crashes in the moment between recording it and handing it to the broker.
+
+    The Celery setting `beat_replidict` is a dict with the arguments of `ReplicatedDict`, where `share` is True by
+    default. Or it has `connect`, with the addresses of a cluster, and the other arguments of `ReplicatedDict.connect`.
+    It may also have these keys:
+
+    - `ttl`: Another beat takes over within this many seconds after the sender has failed. The default is 10.
+    - `prefix`: The prefix of the scheduler's keys. Beats with the same prefix elect one sender. The default is
+      `celery/NAME/`, with the name of the Celery app.
+
+    Raises:
+        celery.exceptions.ImproperlyConfigured: `beat_replidict` is missing, or its `ttl` or `prefix` is invalid.
+        TypeError, ValueError, ReplidictError: As for `ReplicatedDict`.
+    """
+
+    def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
+        self._arguments, self._prefix, self._ttl = _settings_of(app)
+        self._name = f"{socket.gethostname()}:{os.getpid()}:{uuid.uuid4().hex[:8]}"
+        self._sender: str | None = None  # the name of the sender, as last seen
+        self._renew_at = self._rest_until = self._log_at = -math.inf  # by the monotonic clock
+        self._checks: dict[str, tuple[ScheduleEntry, float]] = {}  # when to check each entry again, by the wall clock
+        self._claim: tuple[ScheduleEntry, _Record] | None = None  # a run that may be claimed, and has not been sent
+        self._send_failed = False
+        super().__init__(app, *args, **kwargs)
+
+    @override
+    def setup_schedule(self) -> None:
+        arguments = dict(self._arguments)
+        self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments)
+        self.update_from_dict(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+
+    @property
+    @override
+    def info(self) -> str:
+        where = self._arguments.get("path") or self._arguments["connect"]
+        return f"    . replidict -> {where} (prefix {self._prefix}, ttl {self._ttl:g} s)"
+
+    @override
+    def tick(self, *args: Any, **kwargs: Any) -> float:
+        wait = min(POLL * self._ttl, self.max_interval)
+        try:
+            due = self._due_entries() if self._elect() else []
+            if self._claim is not None and any(entry is self._claim[0] for entry, _ in due):
+                self._claim = None  # it was not applied, or the next run is already due
+            if due or self._claim is not None:
+                self._send(due)
+        except (ClosedError, EncodingError, SecurityError, StorageError):
+            raise  # waiting would not help, so let beat exit
+        except ReplidictError as error:
+            self._log_outage("beat sends nothing until it can use the cluster again: %s", error)
+            return wait
+        if self._sender != self._name:
+            return wait
+        soonest = min((at for _, at in self._checks.values()), default=math.inf)
+        return max(min(wait, soonest - time.time()), 0.0)
+
+    @override
+    def close(self) -> None:
+        self._resign()
+        super().close()
+
+    def _log_outage(self, message: str, error: Exception) -> None:
+        if time.monotonic() >= self._log_at:
+            self._log_at = time.monotonic() + LOG_EVERY
+            logger.error(message, error)
+
+    # -- electing the sender ------------------------------------------------------------------------------------------
+
+    def _elect(self) -> bool:
+        """Become the sender if there is none, or renew this beat's key if that is due. Returns whether this beat is the
+        sender."""
+        now = time.monotonic()
+        if now < self._rest_until:
+            return False
+        if self._sender == self._name and now < self._renew_at:
+            return True
+        d, key = self._dict(), self._prefix + "sender"
+        sender, revision = d.versioned(key, linearizable=True) or (self._name, None)
+        if sender == self._name:
+            if not d.set_if(key, sender, revision=revision, ttl=LIFETIME * self._ttl):
+                return False
+            self._renew_at = now + RENEWAL * self._ttl
+        if sender != self._sender:
+            if sender == self._name:
+                self._take_over()
+            else:
+                logger.info("this beat stands by, and %s is the sender", sender)
+            self._sender = sender
+        return sender == self._name
+
+    def _take_over(self) -> None:
+        """Let the records of removed entries expire, and keep all others."""
+        d, keys = self._dict(), {self._key(entry) for entry in self.schedule.values()}
+        for key, record in d.scan(self._prefix + "runs/", versioned=True):
+            if (key in keys) != (record.ttl is None):
+                d.expire(key, None if key in keys else KEEP_REMOVED)
+        self._checks.clear()
+        logger.info("this beat, %s, is now the sender", self._name)
+
+    def _resign(self) -> None:
+        """If this beat is the sender, remove its key, so that another beat can take over at once."""
+        if self._sender != self._name:
+            return
+        self._sender, key = None, self._prefix + "sender"
+        try:
+            d = self._dict()
+            found = d.versioned(key, linearizable=True, timeout=SHUTDOWN_WAIT)
+            if found is not None and found.value == self._name:
+                d.delete(key, revision=found.revision, timeout=SHUTDOWN_WAIT)
+        except ReplidictError as error:
+            logger.warning("this beat could not resign, so the next sender has to wait for the ttl: %s", error)
+
+    # -- finding the runs that are due --------------------------------------------------------------------------------
+
+    def _key(self, entry: ScheduleEntry) -> str:
+        return fitted(self._dict(), self._prefix + "runs/", str(entry.name))
+
+    def _due_entries(self) -> list[tuple[ScheduleEntry, int]]:
+        """Return the entries that are due, each with the revision of its record. The oldest record comes first, so that
+        an entry that is always due can't starve the others."""
+        due, checks = [], {}
+        for name, entry in list(self.schedule.items()):
+            checked, at = self._checks.get(name, (None, 0.0))
+            if checked is not entry or at <= time.time():
+                if not self._elect():  # storing the first records of a long schedule takes a while
+                    return []
+                revision, at = self._load(entry), time.time()
+                if revision is not None:
+                    is_due, seconds = self._is_due(entry)
+                    if is_due:
+                        due.append((entry, revision))
+                    else:
+                        at += seconds
+            checks[name] = entry, at
+        self._checks = checks
+        return sorted(due, key=lambda each: each[1])
+
+    def _is_due(self, entry: ScheduleEntry) -> tuple[bool, float]:
+        """Return whether an entry is due, and the seconds until it should be checked again."""
+        try:
+            is_due, seconds = self.is_due(entry)
+            return is_due, self.max_interval if seconds is None else min(seconds, self.max_interval)
+        except Exception:  # one faulty schedule must not stop the others
+            logger.exception("the next run of %r can't be computed", entry.name)
+            return False, self.max_interval
+
+    def _load(self, entry: ScheduleEntry) -> int | None:
+        """Copy an entry's last run from its record, and return the record's revision. A new entry, or one whose
+        schedule has changed, gets a new record. Returns None if another beat has written one at the same time."""
+        d, key = self._dict(), self._key(entry)
+        record, revision = d.versioned(key) or (None, None)
+        if record is not None:
+            now, entry.total_run_count = entry.default_now(), record["total_run_count"]
+            if record["schedule"] == self._calendar(entry):
+                last = datetime.fromisoformat(record["last_run_at"])
+                # A schedule may compute in the zone of `last_run_at`, and the stored offset knows no daylight saving.
+                entry.last_run_at = last.astimezone(now.tzinfo) if last.tzinfo and now.tzinfo else last
+                return revision
+            # Counted from the last run, the new schedule might be overdue, and would run at a time that neither names.
+            entry.last_run_at = now
+        return d.set_if(key, self._record(entry, entry.last_run_at, entry.total_run_count), revision=revision)
+
+    def _record(self, entry: ScheduleEntry, at: datetime, count: int) -> _Record:
+        return _Record(last_run_at=at.isoformat(), total_run_count=count, schedule=self._calendar(entry), by=self._name)
+
+    def _calendar(self, entry: ScheduleEntry) -> str:
+        """Return a string that changes when an entry is moved to other times of the day or the year. An interval has no
+        such times, so it goes on counting from its last run even if its length changes."""
+        schedule = entry.schedule
+        if isinstance(schedule, crontab):
+            fields = schedule.minute, schedule.hour, schedule.day_of_month, schedule.month_of_year, schedule.day_of_week
+            times = " ".join(
+                "*" if len(field) == size else ",".join(map(str, sorted(field)))
+                for field, size in zip(fields, (60, 24, 31, 12, 7), strict=True)
+            )
+            return f"{times} {self.app.conf.timezone or 'UTC'}"
+        return repr(schedule) if isinstance(schedule, solar) else ""
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+
+    def _send(self, due: list[tuple[ScheduleEntry, int]]) -> None:
+        """Claim and send the runs that are due. The connection is new, because an idle one may be broken."""
+        with self.app.connection_for_write() as connection:
+            try:
+                connection.ensure_connection(max_retries=0)
+                producer = self.Producer(connection, auto_declare=False)
+            except Exception as error:  # noqa: BLE001 -- each transport has its own errors
+                self._log_outage("beat can't reach the broker, so due tasks wait, and another beat may try: %r", error)
+                self._resign()
+                self._rest_until = time.monotonic() + LIFETIME * self._ttl
+                return
+            self._send_failed = False
+            with _shutdown_delayed():
+                self._send_claimed(producer)
+            for entry, revision in due:
+                if self._send_failed or not self._elect():
+                    return
+                with _shutdown_delayed():
+                    record = self._record(entry, entry.default_now(), entry.total_run_count + 1)
+                    self._claim = entry, record
+                    self._dict().set_if(self._key(entry), record, revision=revision)
+                    self._send_claimed(producer)
+
+    def _send_claimed(self, producer: Any) -> None:
+        """Send the run that this beat has tried to claim, if the record shows that claim (rule 4)."""
+        if self._claim is not None:
+            entry, record = self._claim
+            is_mine = self._dict().get(self._key(entry), linearizable=True) == record
+            self._claim = None
+            if is_mine:
+                self.apply_entry(entry, producer=producer)
+
+    @override
+    def apply_async(self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
+        try:
+            return super().apply_async(entry, producer, advance, **kwargs)
+        except Exception:  # `apply_entry` logs it
+            self._send_failed = True  # check the broker again before another run is claimed
+            raise
+
+
+def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
+    """Return the arguments that open the dict, the prefix and the ttl."""
+    setting = app.conf.get("beat_replidict")
+    if not isinstance(setting, Mapping) or not (setting.get("path") or setting.get("connect")):
+        raise ImproperlyConfigured(
+            'the setting beat_replidict must be a dict with "path" and the other arguments of ReplicatedDict, such as '
+            '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" and the addresses of a '
+            "cluster"
+        )
+    arguments = dict(setting)
+    prefix, ttl = arguments.pop("prefix", f"celery/{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
+    if not isinstance(prefix, str):
+        raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
+        raise ImproperlyConfigured(f'beat_replidict["ttl"] is {ttl!r}: it must be a number of seconds from 1 to 3600')
+    return arguments, prefix, ttl
+
+
+@contextmanager
+def _shutdown_delayed() -> Iterator[None]:
+    """Delay the handlers of SIGTERM and SIGINT until the block ends, but for no longer than `SHUTDOWN_WAIT`. A second
+    signal is handled at once."""
+    in_main_thread = threading.current_thread() is threading.main_thread()  # no other thread runs handlers
+    numbers = (signal.SIGTERM, signal.SIGINT) if in_main_thread else ()
+    handlers = {int(number): handler for number in numbers if callable(handler := signal.getsignal(number))}
+    delayed: list[tuple[int, threading.Timer]] = []
+
+    def finish(frame: FrameType | None = None) -> None:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if delayed:
+            number, timer = delayed.pop()
+            timer.cancel()
+            handlers[number](number, frame)
+
+    def delay(number: int, frame: FrameType | None) -> None:
+        if delayed:
+            finish(frame)
+        else:
+            timer = threading.Timer(SHUTDOWN_WAIT, os.kill, (os.getpid(), number))
+            delayed.append((number, timer))
+            timer.start()
+
+    try:
+        for number in handlers:
+            signal.signal(number, delay)
+        yield
+    finally:
+        finish()

@@ -1,0 +1,320 @@
+"""`contrib.celery.Scheduler`, tick by tick: several beats in this process, with a clock that the test sets."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
+
+import pytest
+from celery import Celery
+from celery.beat import BeatLazyFunc
+from celery.exceptions import ImproperlyConfigured
+from celery.schedules import crontab, schedule
+
+from replidict import ClosedError, NotCommitted, OutcomeUnknown
+from replidict.contrib import celery as adapter
+from replidict.contrib.celery import Scheduler
+from replidict.contrib.opened import close_all, completed, opened
+from replidict.testing import fail_next
+from tests.support.clusters import QUICK, free_addresses, wait_until
+
+SENDER = "celery/shop/sender"
+
+
+class Beats:
+    """Makes beats that share a dict and a clock, and collects what they send."""
+
+    def __init__(self, path):
+        self.arguments = {"share": False, "options": QUICK, "timeout": 60.0}
+        self.d = opened(completed(path, self.arguments))
+        self.setting = {"path": path, "ttl": 3600, **self.arguments}
+        self.now = datetime(2027, 3, 26, 12, 0, tzinfo=UTC)
+        self.sent = []
+
+    def app(self, schedules, name="shop", **settings):
+        app = Celery(name, broker="memory://", set_as_current=False)
+        entries = {key: {"task": key, "schedule": value} for key, value in schedules.items()}
+        app.conf.update({"beat_replidict": self.setting, "beat_schedule": entries, "result_expires": None} | settings)
+        app.now = lambda: self.now.astimezone(app.timezone)
+        app.send_task = lambda task, *args, **options: self.sent.append(task)
+        return app
+
+    def start(self, schedules, **settings):
+        """Start a beat, and let it tick once. It checks every entry at every tick."""
+        beat = Scheduler(self.app(schedules, **settings), max_interval=1e-9)
+        beat.tick()
+        return beat
+
+    def after(self, seconds, *beats):
+        """Advance the clock, let the beats tick a few times, and return what has been sent since the last call."""
+        self.now += timedelta(seconds=seconds)
+        for beat in beats * 3:
+            beat.tick()
+        sent, self.sent = self.sent, []
+        return sent
+
+    def expire_sender(self):
+        del self.d[SENDER]
+
+
+@pytest.fixture
+def beats(tmp_path):
+    yield Beats(tmp_path / "beat")
+    close_all()
+
+
+def test_one_beat_sends_and_its_successor_carries_on(beats):
+    """The interval counts from the last run, whoever sent it. A beat that is closed hands over at once."""
+    one, two = beats.start({"job": 60}), beats.start({"job": 60})
+    assert beats.after(60, two) == [] and beats.after(0, one, two) == ["job"]
+    one.close()
+    assert beats.after(59, two) == [] and beats.after(1, two) == ["job"]
+    assert beats.d["celery/shop/runs/job"]["total_run_count"] == two.schedule["job"].total_run_count == 2
+
+
+def test_a_restart_before_the_first_run_does_not_restart_the_interval(beats):
+    """The start of a new entry is recorded too."""
+    beats.start({"job": 60}).close()
+    beats.after(50)
+    assert beats.after(10, beats.start({"job": 60})) == ["job"]
+
+
+def test_missed_runs_are_sent_once(beats):
+    """After an outage, each overdue entry is sent once, unless Celery's deadline for crontabs has passed."""
+    schedules = {"interval": 60, "hourly": crontab(minute=0)}
+    beats.start(schedules).close()
+    beats.after(24 * 3600 + 600)
+    beat = beats.start(schedules)
+    assert beats.after(0, beat) == ["interval", "hourly"]
+    beat.close()
+    beats.after(24 * 3600)
+    assert beats.after(0, beats.start(schedules, beat_cron_starting_deadline=60)) == ["interval"]
+
+
+def pause_at(monkeypatch, d, method, meanwhile):
+    """Run `meanwhile` just before the next call of a method of the dict for an entry's record."""
+    real = getattr(type(d), method)
+
+    def paused(self, key, *args, **options):
+        if "/runs/" in key:
+            monkeypatch.undo()
+            meanwhile()
+        return real(self, key, *args, **options)
+
+    monkeypatch.setattr(type(d), method, paused)
+
+
+@pytest.mark.parametrize(
+    ("method", "seconds", "by_successor", "in_all"),
+    [("set_if", 0, 1, 1), ("get", 0, 0, 1), ("get", 60, 1, 1)],
+    ids=["before its claim", "after its claim", "until the next run"],
+)
+def test_a_paused_sender_repeats_nothing(beats, monkeypatch, method, seconds, by_successor, in_all):
+    """When it wakes up, it sends its run only if the successor has sent neither that run nor a later one."""
+    one, two = beats.start({"job": 60}), beats.start({"job": 60})
+    meanwhile = []
+
+    def take_over():
+        beats.expire_sender()
+        meanwhile.append(beats.after(seconds, two))
+
+    pause_at(monkeypatch, beats.d, method, take_over)
+    woken = beats.after(60, one)
+    assert meanwhile == [["job"] * by_successor] and meanwhile[0] + woken == ["job"] * in_all
+
+
+@pytest.mark.parametrize(("error", "applied"), [(NotCommitted, False), (OutcomeUnknown, False), (OutcomeUnknown, True)])
+def test_a_failed_claim_loses_no_run(beats, caplog, error, applied):
+    """Whatever became of the write, the run is sent once."""
+    beat = beats.start({"job": 60})
+    fail_next(beats.d, error, applied=applied)
+    assert beats.after(60, beat) == ["job"] and "sends nothing until" in caplog.text
+
+
+def test_a_crontab_keeps_its_local_time(beats):
+    """The successor sends at 09:00 in the app's time zone, although daylight saving time began after the last run."""
+    schedules, berlin = {"job": crontab(hour=9, minute=0)}, ZoneInfo("Europe/Berlin")
+    runs = []
+    for _ in range(3):
+        beat = beats.start(schedules, timezone="Europe/Berlin")
+        runs += [f"{beats.now.astimezone(berlin):%d %H:%M%z}" for _ in range(48) if beats.after(1800, beat)]
+        beat.close()
+    assert runs == ["27 09:00+0100", "28 09:00+0200", "29 09:00+0200"]
+
+
+@pytest.mark.parametrize(("hour", "zone"), [(13, "UTC"), (22, "Asia/Tokyo")])
+def test_a_moved_crontab_waits_for_its_new_time(beats, hour, zone):
+    """It is not sent at once just because the new time has passed since the last run."""
+    beats.start({"job": crontab(hour=22, minute=0)}).close()
+    beats.after(2 * 3600)
+    beat = beats.start({"job": crontab(hour=hour, minute=0)}, timezone=zone)
+    assert beats.after(23 * 3600 - 1, beat) == [] and beats.after(1, beat) == ["job"]
+
+
+def test_a_changed_interval_counts_from_the_last_run(beats):
+    """It does not start over."""
+    beats.start({"job": 60}).close()
+    beats.after(50)
+    beat = beats.start({"job": 70})
+    assert beats.after(19, beat) == [] and beats.after(1, beat) == ["job"]
+
+
+def test_the_record_of_a_removed_entry_expires_unless_it_comes_back(beats):
+    """During a deployment, senders with and without an entry may take turns."""
+    beats.start({"job": 60}).close()
+    beats.start({}).close()
+    assert beats.after(50) == [] and beats.d.ttl("celery/shop/runs/job") > 80_000
+    beat = beats.start({"job": 60})
+    assert beats.d.ttl("celery/shop/runs/job") is None and beats.after(10, beat) == ["job"]
+
+
+def test_entries_from_everywhere(beats):
+    """Entries are also added by `on_after_configure`, by Celery for its result backend, and at run time."""
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.on_after_configure.connect(lambda sender, **_: sender.add_periodic_task(60, sender.signature("a")), weak=False)
+    app.config_from_object({"beat_replidict": beats.setting})
+    beat = Scheduler(app)
+    beat.add(name="x" * 100_000, task="b", schedule=60)
+    assert 0 < beat.tick() <= 60
+    assert [key[:7] for key in beats.d.sub("celery/shop/runs/")] == ["a()", "celery.", "sha256:"]
+
+
+def test_the_settings_of_django(beats):
+    """With a namespace, the setting has its prefix, like Celery's own."""
+    app = Celery("shop", set_as_current=False)
+    app.config_from_object({"CELERY_BEAT_REPLIDICT": beats.setting | {"prefix": "beat/"}}, namespace="CELERY")
+    Scheduler(app).tick()
+    assert beats.d["beat/runs/celery.backend_cleanup"]["schedule"] == "0 4 * * * UTC"
+
+
+def test_apps_with_different_names_have_a_sender_each(beats):
+    """They can share a cluster."""
+    assert beats.after(60, beats.start({"a": 60}), beats.start({"b": 60}, name="other")) == ["a", "b"]
+
+
+def test_a_faulty_schedule_does_not_stop_the_others(beats, caplog):
+    """Its error is logged."""
+
+    class Faulty(schedule):
+        def is_due(self, last_run_at):
+            raise ZeroDivisionError
+
+    assert beats.after(60, beats.start({"faulty": Faulty(60), "job": 60})) == ["job"]
+    assert "the next run of 'faulty' can't be computed" in caplog.text
+
+
+def test_a_sender_without_a_broker_claims_nothing_and_resigns(beats, caplog):
+    """A beat that can reach the broker then sends the run."""
+    [address] = free_addresses(1)
+    one, two = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//"), beats.start({"job": 60})
+    assert beats.after(60, one) == [] and "can't reach the broker" in caplog.text
+    assert beats.after(0, one, two) == ["job"]
+
+
+def test_a_broker_that_fails_while_sending_costs_one_run(beats, caplog):
+    """That run may have arrived, so it is not repeated. The other runs that are due are not claimed in that tick."""
+    beat = beats.start({"a": 60, "b": 60})
+    working, beat.app.send_task = beat.app.send_task, lambda *args, **options: 1 / 0
+    beats.after(60)
+    beat.tick()
+    beat.app.send_task = working
+    assert beats.after(0, beat) == ["b"] and "Couldn't apply scheduled task a" in caplog.text
+
+
+def test_an_entry_that_always_fails_starves_no_other(beats):
+    """Not even if it is due at every tick."""
+    beat = beats.start({"a": 60, "b": 60})
+    beat.schedule["a"].args = [BeatLazyFunc(lambda: 1 / 0)]
+    for _ in range(2):
+        beats.now += timedelta(seconds=60)
+        beat.tick()
+    assert beats.sent == ["b"]
+
+
+def test_a_sender_that_hangs_is_replaced(beats):
+    """Its process and its node are alive, but only its loop renews the key."""
+    beats.setting["ttl"] = 1
+    beats.start({"job": 60})
+    two = beats.start({"job": 60})
+    beats.after(60)
+    wait_until(lambda: beats.after(0, two) == ["job"], "the other beat has taken over")
+
+
+@pytest.fixture
+def stopping():
+    """A handler of SIGTERM that exits, as beat's does."""
+
+    def stop(number, frame):
+        raise SystemExit
+
+    before = signal.signal(signal.SIGTERM, stop)
+    yield
+    assert signal.signal(signal.SIGTERM, before) is stop
+
+
+def test_a_shutdown_waits_until_the_claimed_run_is_sent(beats, monkeypatch, stopping):
+    """The next run is left to the successor."""
+    monkeypatch.setattr(adapter, "SHUTDOWN_WAIT", 600.0)
+    beat = beats.start({"a": 60, "b": 60})
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
+        pause_at(patch, beats.d, "get", lambda: signal.raise_signal(signal.SIGTERM))
+        beats.after(60, beat)
+    beat.close()
+    assert beats.sent == ["a"] and beats.after(0, beats.start({"a": 60, "b": 60})) == ["a", "b"]
+
+
+def test_a_shutdown_does_not_wait_for_a_broker_that_hangs(beats, monkeypatch, stopping):
+    """One SIGTERM is enough."""
+    monkeypatch.setattr(adapter, "SHUTDOWN_WAIT", 0.05)
+    beat = beats.start({"job": 60})
+
+    def hang(*args, **options):
+        signal.raise_signal(signal.SIGTERM)
+        for _ in range(6000):
+            time.sleep(0.01)
+        beats.sent.append("hung for a minute")
+
+    beat.app.send_task = hang
+    with pytest.raises(SystemExit):
+        beats.after(60, beat)
+    assert beats.sent == []
+
+
+def test_a_beat_in_a_thread(beats):
+    """Only the main thread may set signal handlers."""
+    beat = beats.start({"job": 60})
+    beats.after(60)
+    thread = threading.Thread(target=beat.tick)
+    thread.start()
+    thread.join()
+    assert beats.sent == ["job"]
+
+
+def test_a_beat_waits_for_its_cluster_but_not_for_a_closed_dict(beats, caplog):
+    """Without a cluster to connect to, it logs why and tries again. If its node has stopped, it exits."""
+    beats.start({"job": 60}, beat_replidict={"connect": free_addresses(1), "timeout": 0.1}).close()
+    assert "sends nothing until" in caplog.text
+    beat = beats.start({"job": 60})
+    beats.d.close()
+    with pytest.raises(ClosedError):
+        beats.after(60, beat)
+
+
+def test_the_banner_opens_nothing_and_shows_no_secret(beats, tmp_path):
+    """Celery makes a lazy scheduler just to print its `info`."""
+    setting = {"path": tmp_path / "lazy", "address": free_addresses(1)[0], "secret": "not for the log"}
+    beat = Scheduler(beats.app({}, beat_replidict=setting), lazy=True)
+    beat.close()
+    assert "lazy" in beat.info and "not for the log" not in beat.info and not setting["path"].exists()
+
+
+@pytest.mark.parametrize(
+    "setting", [None, "beat", {}, {"path": "p", "ttl": "10"}, {"path": "p", "ttl": 0}, {"path": "p", "prefix": 1}]
+)
+def test_a_wrong_setting(beats, setting):
+    """The error names the setting."""
+    with pytest.raises(ImproperlyConfigured, match="beat_replidict"):
+        Scheduler(beats.app({}, beat_replidict=setting))
