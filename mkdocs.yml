@@ -59,6 +59,7 @@ nav:
       - Flask and cachelib: cachelib.md
       - Rate limits: rate-limits.md
       - FastMCP: fastmcp.md
+      - Celery beat: celery.md
       - http.md
   - Operate:
       - operations.md

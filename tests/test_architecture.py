@@ -82,7 +82,7 @@ COMPUTES = {
 
 EXTRAS = {
     "django": {"django", "asgiref"}, "apscheduler": {"apscheduler"}, "cachelib": {"cachelib"}, "limits": {"limits"},
-    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"},
+    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery"},
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 

@@ -40,6 +40,7 @@ SUITE = [
 
 ADAPTERS = [
     "tests/contrib/test_promises.py",
+    "tests/contrib/test_celery.py",
     "tests/contrib/test_opened.py::test_the_example_of_a_docstring",
     "tests/contrib/test_tooz.py::test_names_are_any_bytes",
     "tests/contrib/test_tooz.py::test_locks_take_every_name_and_timeout",

@@ -336,10 +336,9 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         fence: Held | None = None,
         timeout: float | None = None,
     ) -> int | None:
-        """Store a value only if the key is at `revision` or, if that is None, only if it is absent. Returns the new
-        revision, or None if nothing was stored.
+        """Store a value only if the key is at `revision`. Returns the new revision, or None if nothing was stored.
 
-        Cancelling the call does not cancel the write.
+        If `revision` is None, the key must be absent. Cancelling the call does not cancel the write.
         """
         modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
         return await self._driver.run(
@@ -371,8 +370,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         )
 
     async def delete(self, key: K, *, revision: int | None = None, timeout: float | None = None) -> bool:
-        """Remove a key. With `revision`, it is removed only if its value was written at that revision. Returns whether
-        it was removed.
+        """Remove a key, and return whether it was removed. With `revision`, the key must be at that revision.
 
         Cancelling the call does not cancel the write.
         """

@@ -18,7 +18,7 @@ from typing import Any
 import click
 
 MODULES = ("replidict", "replidict.errors", "replidict.aio", "replidict.http", "replidict.testing", "replidict.contrib")
-ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus")
+ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery")
 """The modules of `replidict.contrib`."""
 
 GIVEN = {
