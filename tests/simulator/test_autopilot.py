@@ -20,6 +20,21 @@ def test_every_disk_is_lost_in_turn():
         scenarios.every_disk_is_lost_in_turn(cluster)
 
 
+def test_a_leader_that_was_paused_forgets_nobody():
+    """The only voter stays the leader through a pause, in which its connections time out."""
+    with new_cluster(1, 1, OPTIONS) as cluster:
+        leader, _, (standby,) = scenarios.start(cluster, voter_count=1)
+        before = members(cluster)
+        leader.pause()
+        cluster.network.block(scenarios.links(cluster, leader))
+        wait(cluster, 2 * FORGET_AFTER)
+        leader.resume()
+        wait(cluster, 1)
+        cluster.network.heal()
+        scenarios.write(cluster, standby)
+        assert members(cluster) == before
+
+
 def test_standbys_cause_no_extra_full_steps():
     """A learner that is about to be promoted makes each acknowledgement a full step. A standby must not."""
     with new_cluster(1, 3, OPTIONS) as cluster:
