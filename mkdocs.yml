@@ -60,6 +60,7 @@ nav:
       - Rate limits: rate-limits.md
       - FastMCP: fastmcp.md
       - Celery beat: celery.md
+      - PostgreSQL and Patroni: patroni.md
       - http.md
   - Operate:
       - operations.md

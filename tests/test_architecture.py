@@ -82,7 +82,7 @@ COMPUTES = {
 
 EXTRAS = {
     "django": {"django", "asgiref"}, "apscheduler": {"apscheduler"}, "cachelib": {"cachelib"}, "limits": {"limits"},
-    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery"},
+    "tooz": {"tooz", "oslo_utils"}, "key_value": {"key_value"}, "celery": {"celery"}, "patroni": {"patroni"},
 }  # fmt: skip
 """The adapters, and the packages that are installed for each."""
 
@@ -161,6 +161,11 @@ def folder_of(module: str) -> str:
     return module.partition(".")[0]
 
 
+def adapter_of(module: str) -> str:
+    """Return the main module of an adapter. Only the adapter for Patroni has several modules."""
+    return "contrib.patroni" if module.startswith("contrib.patroni_") else module
+
+
 def layer_of(module: str) -> int:
     """Return the number of the module's layer, counted from the top."""
     numbers = [number for number, layer in enumerate(LAYERS) if folder_of(module) in layer]
@@ -203,7 +208,13 @@ def test_contrib_uses_only_public_names() -> None:
     allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "paths"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
-    assert not [f"{module} imports {other}" for module in adapters for other in inner_imports(module) - allowed]
+    wrong = [
+        f"{module} imports {other}"
+        for module in adapters
+        for other in inner_imports(module) - allowed
+        if adapter_of(other) != adapter_of(module)
+    ]
+    assert not wrong
 
 
 def test_each_extra_is_for_one_adapter() -> None:
@@ -213,7 +224,7 @@ def test_each_extra_is_for_one_adapter() -> None:
         for module in modules()
         for name in imports(module)
         for adapter, names in EXTRAS.items()
-        if name.split(".")[0] in names and module != f"contrib.{adapter}"
+        if name.split(".")[0] in names and adapter_of(module) != f"contrib.{adapter}"
     ]
     assert not wrong
 
