@@ -17,6 +17,8 @@ Rules:
 
 from __future__ import annotations
 
+import sys
+import warnings
 from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Self
@@ -25,11 +27,13 @@ from replidict.api.core import DictCore
 from replidict.api.locks import Held, acquire, withdraw
 from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
 from replidict.errors import brief
+from replidict.machine import commands as cmd
 from replidict.machine.locks import EXCLUSIVE
-from replidict.node.calls import rounded
+from replidict.node.calls import NOTHING, Prepared, rounded
+from replidict.node.local_node import LocalNode
 from replidict.node.locks import LockSpec
 from replidict.node.read_set import Changed
-from replidict.node.waiting import Steps, Waiter
+from replidict.node.waiting import Steps, Waiter, on_write
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
@@ -65,6 +69,7 @@ class Body:
         self._reads = self.state.reads
         self.error: BaseException | None = None
         """The suppressed error, or None."""
+        self._bypassed = False  # whether the body has written to the dict itself
 
     @property
     def changed(self) -> list[Hashable]:
@@ -72,9 +77,17 @@ class Body:
         return self._reads.changed or []
 
     def __enter__(self) -> Self:
-        self._outer = running_body.get()
+        self._outer, self._outer_notice = running_body.get(), on_write.get()
         running_body.set(self.state)
+        on_write.set(self._notice_write)
         return self
+
+    def _notice_write(self, node: LocalNode, prepared: Prepared) -> None:
+        """Remember if the body changes keys directly. Locks change none, and `put` and `append` warn by themselves."""
+        operation = prepared.operation
+        changes_keys = operation.named_keys() or isinstance(operation, cmd.Clear | cmd.DeletePrefix)
+        if changes_keys and node is self.state.node and prepared is not NOTHING:
+            self._bypassed = True
 
     def may_be_stale(self) -> bool:
         """Whether the body has read data and that data still matches this node's copy. It may be stale nonetheless,
@@ -94,6 +107,10 @@ class Body:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
         if running_body.get() is self.state:  # otherwise the body is ending in another context
             running_body.set(self._outer)
+            on_write.set(self._outer_notice)
+        # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
+        if self._bypassed and error is None and not (self._reads.has_read or self.state.has_writes):
+            _warn_of_bypass()
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()
@@ -101,6 +118,20 @@ class Body:
             return False
         self.error = error
         return True
+
+
+def _warn_of_bypass() -> None:
+    """Warn that a body has used the dict instead of its transaction. The warning points at the program's line."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("replidict", "contextlib"):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(
+        "the body of this transaction wrote to the dict itself and never used the transaction, so each write took "
+        "effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use t instead of "
+        "d, and t.sub(...) instead of a sub-dict",
+        UserWarning,
+        stacklevel=level,
+    )
 
 
 def _is_changed(error: BaseException) -> bool:

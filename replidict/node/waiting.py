@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
+from contextvars import ContextVar
 from math import inf
 from typing import TypeAlias, TypeVar, TypeVarTuple
 
@@ -34,6 +35,10 @@ Arguments = TypeVarTuple("Arguments")
 
 Steps: TypeAlias = Generator[float | None, bool, Returned]
 """A generator that yields timeouts, and learns whether it was woken (rule 1)."""
+
+on_write: ContextVar[Callable[[LocalNode, Prepared], object] | None] = ContextVar("replidict.on_write", default=None)
+"""A function that is called before each write that this thread or task waits for. A transaction's body sets it, to
+notice writes that bypass the transaction."""
 
 
 class Waiter(ABC):
@@ -59,6 +64,8 @@ class Waiter(ABC):
             raise_copy(node.failure)
         if in_node_thread():
             raise waits_for_itself(NotCommitted, "this write was not sent and will not be applied")
+        if (notice := on_write.get()) is not None:
+            notice(node, prepared)
         write, deadline = Write(prepared.operation, prepared.size, self.wake, prepared.before), node.clock() + seconds
         try:
             node.proposals.submit(write)

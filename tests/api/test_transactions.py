@@ -595,3 +595,39 @@ def test_a_turn_that_does_not_end_holds_up_nobody(d: Dict) -> None:
     with d.lock(lock_of("a")):
         d.transact(lambda t: t.set("a", t["a"] + 1), timeout=1)
     assert d["a"] == 7
+
+
+# -- writes that bypass the transaction -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "write", [lambda d: d.set("k", 1), lambda d: d.sub("p/").clear(), lambda d: d.transact(lambda t: t.set("k", 1))]
+)
+def test_a_body_that_uses_the_dict_instead_of_its_transaction_is_warned(d, write):
+    """The warning points at the program, for threads and coroutines."""
+
+    async def in_a_task():
+        async with d.aio.transaction():
+            await d.aio.set("k", 2)
+
+    def program():
+        with d.transaction():
+            write(d)
+        d.transact(lambda t: write(d))
+        asyncio.run(in_a_task())
+
+    with pytest.warns(UserWarning, match="never used the transaction") as warned:
+        program()
+    assert [each.filename for each in warned] == [__file__] * 3 and d["k"] == 2
+
+
+@pytest.mark.filterwarnings("error")
+def test_writes_beside_a_transaction_are_not_warned_of(d, tmp_path):
+    """The body may have a reason if it also uses its transaction. Locks and other dicts are not part of it anyway."""
+    with d.transaction() as t:
+        t["a"] = d.increment("attempts")
+    with d.transaction() as t:
+        d["b"] = t["a"]
+    with ReplicatedDict(tmp_path / "other", timeout=60) as other, d.transaction(), d.lock("l"):
+        other["c"] = 1
+    assert d == {"attempts": 1, "a": 1, "b": 1}
