@@ -92,10 +92,10 @@ def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
         a.hear(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
         a.now += OPTIONS.heartbeat
         a.elections.tick()
-        assert a.said("c") == [VoteReply(6, True, True, 7)]
+        assert a.sent_to("c") == [VoteReply(6, True, True, 7)]
         a.now += OPTIONS.heartbeat
         a.elections.tick()
-        assert a.said("c")[1:] == [RequestVote(6, 2, 1, True)]
+        assert a.sent_to("c")[1:] == [RequestVote(6, 2, 1, True)]
 
 
 @pytest.mark.parametrize(("dead_for", "waits"), [(0.0, OPTIONS.heartbeat), (1.0, TIMEOUT)])

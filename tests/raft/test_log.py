@@ -105,7 +105,7 @@ def bring_into_line(leader: Parts, follower: Parts) -> None:
         leader.network.sent.clear()
         leader.now += leader.state.options.heartbeat
         leader.replication.send()
-        for message in leader.said("b"):
+        for message in leader.sent_to("b"):
             assert isinstance(message, AppendEntries)
             for reply in follower.hear(follower.follower.on_append_entries, "b", message):
                 assert isinstance(reply, AppendReply)
@@ -237,7 +237,7 @@ def test_heartbeats_keep_the_leader_in_office() -> None:
         assert a.network.sent == []
         a.now += a.state.options.heartbeat
         a.replication.send()
-        (heartbeat,) = a.said("b")
+        (heartbeat,) = a.sent_to("b")
         assert isinstance(heartbeat, AppendEntries) and heartbeat.prev_index <= 2
         a.hear(a.replication.on_append_reply, "b", AppendReply(2, True, 2, round=1))
         assert a.replication.rounds.confirmed_at == began < a.now < began + TIMEOUT
@@ -261,7 +261,7 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
         a.hear(a.replication.on_append_reply, "c", AppendReply(2, True, 2, attentive=attentive))
         a.replication.advance_commit_index()
         a.replication.send_commit_index()
-        assert a.said("c") == ([CommitTo(2, 2)] if attentive else []) and a.said("b") == []
+        assert a.sent_to("c") == ([CommitTo(2, 2)] if attentive else []) and a.sent_to("b") == []
 
 
 def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
@@ -277,7 +277,7 @@ def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
         for seconds, expected in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
             a.now += seconds
             a.replication.send_commit_index()
-            assert a.said("b") == expected
+            assert a.sent_to("b") == expected
 
 
 def test_a_command_too_large_for_a_message_is_not_appended() -> None:

@@ -180,7 +180,7 @@ def test_a_follower_asks_the_leader() -> None:
         replies, lost = ask(a, AddMember("d:1", True)), ask(a, RemoveMember("c:1"))
         progress: list[object] = []
         a.reconfiguration.ask_progress(progress.append)
-        first, second, third = a.said("b")
+        first, second, third = a.sent_to("b")
         assert isinstance(first, ChangeRequest) and first.change == AddMember("d:1", True)
         assert isinstance(second, ChangeRequest) and isinstance(third, MembersRequest)
         a.hear(a.outbox.on_reply, "b", ChangeReply(5, first.request_id, "done", ""))

@@ -48,7 +48,7 @@ def test_a_round_for_each_read() -> None:
         first: Answers = []
         a.read_index.ask(first.append)
         second = read(a)
-        assert a.said("b") == a.said("c") == [ConfirmLeader(2, 1)]
+        assert a.sent_to("b") == a.sent_to("c") == [ConfirmLeader(2, 1)]
         third = read(a)
         a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         assert (first, second, third) == ([3], [3], [])
@@ -179,7 +179,7 @@ def test_lease(after: float, shortest: float | None, transfer: bool, answers: An
         if transfer:
             assert a.transfer.begin("b:1")
             a.transfer.tick()
-            assert a.said("b")[-1:] == [TimeoutNow(2)]
+            assert a.sent_to("b")[-1:] == [TimeoutNow(2)]
         a.now += after * TIMEOUT
         assert read(a) == answers
 
@@ -193,7 +193,7 @@ def test_transfer(log: str, acknowledged: int, told: bool) -> None:
         a.acknowledge(c=acknowledged)
         assert a.transfer.begin() and a.transfer.target
         a.transfer.tick()
-        assert (TimeoutNow(2) in a.said("c")) == told
+        assert (TimeoutNow(2) in a.sent_to("c")) == told
         a.transfer.hold(b"a command")
         a.now += 0.99 * TIMEOUT
         a.transfer.tick()
@@ -224,7 +224,7 @@ def test_a_follower_asks_the_leader() -> None:
         assert read(a) == [None], "there is no leader"
         a.elections.follow(a.peer("b"), 5)
         answers = read(a)
-        (question,) = a.said("b")
+        (question,) = a.sent_to("b")
         assert isinstance(question, ReadIndexRequest)
         a.hear(a.outbox.on_reply, "c", ReadIndexReply(5, question.request_id, 1))
         a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
@@ -281,7 +281,7 @@ def test_calls_that_are_lost(what: str) -> None:
         leader = a.peer("b")
         a.elections.follow(leader, 5)
         assert a.outbox.ask_leader(ReadIndexRequest, answers.append)
-        (question,) = a.said("b")
+        (question,) = a.sent_to("b")
         assert isinstance(question, ReadIndexRequest)
         match what:
             case "the connection":
@@ -357,9 +357,9 @@ def test_acknowledgements_become_one() -> None:
             a.outbox.send_after_commit(b, reply)
         assert a.network.sent == []
         a.outbox.commit_and_send()
-        assert a.said("b") == [AppendReply(1, True, 3)]
+        assert a.sent_to("b") == [AppendReply(1, True, 3)]
         a.network.sent.clear()
         a.outbox.send_after_commit(b, AppendReply(1, True, 4))
         a.elections.see_term(2)
         a.outbox.commit_and_send()
-        assert a.said("b") == [AppendReply(2, False, 0)]
+        assert a.sent_to("b") == [AppendReply(2, False, 0)]

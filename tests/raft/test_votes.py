@@ -148,7 +148,7 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
         a.elections.follow(a.peer("b"), 5)
         a.hear(a.elections.on_timeout_now, sender, TimeoutNow(term))
         assert a.state.role is (Role.CANDIDATE if stands else Role.FOLLOWER)
-        assert a.said("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
+        assert a.sent_to("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
 
 
 @pytest.mark.parametrize(("has_led", "abstains"), [(False, True), (True, False)])

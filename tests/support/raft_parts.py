@@ -141,9 +141,9 @@ class Parts:
         self.network.sent.clear()
         handler(self.peer(name), message)
         self.outbox.commit_and_send()
-        return self.said(name)
+        return self.sent_to(name)
 
-    def said(self, name: str) -> list[Message]:
+    def sent_to(self, name: str) -> list[Message]:
         """Return the messages that were sent to a peer."""
         return [message for receiver, message in self.network.sent if receiver == name]
 
