@@ -65,26 +65,30 @@ class Client:
         client.request(lambda id, timeout: GetRequest(id, timeout, key, linearizable=True), ValueAnswer).value
     """
 
-    def __init__(self, address: str, *, security: Security, timeout: float = 10.0) -> None:
+    def __init__(self, address: str, *, security: Security, timeout: float = 10.0, any_name: bool = False) -> None:
         """Connect to a node within `timeout` seconds. Requests have the same timeout by default.
 
         If the host name has several IP addresses, they are tried in order. Use `security_for` to create `security`, as
         nodes do. Raises `UnreachableError` if the node can't be reached, `SecurityError` if credentials are missing or
         wrong, or another `ReplidictError` if the address is invalid or no compatible node answers.
+
+        With `any_name`, the node's certificate must be for the address that the node claims, instead of `address`.
         """
         self.address, self.timeout = address, timeout
         host, port = split_address(address)
         if security.loopback_only and not is_loopback(host):
             raise SecurityError(f"{address} is not a loopback address: connecting to it needs secret= or tls=")
         self.cluster_id = ""
-        """The id of the node's cluster."""
+        """The id of the node's cluster. Empty if the node is not a member of one yet."""
+        self.node_address = ""
+        """The address that the node claims."""
         self.node_id = ""
         """The id of the node."""
         self.level = 0
         """The node's feature level."""
         self.wrote = False
         """Whether this client may have sent a `WriteRequest`. It is set just before the first byte is sent."""
-        self._security = security
+        self._security, self._any_name = security, any_name
         self._closed: ReplidictError | None = None
         self._ids = 0
         self._answers: deque[msg.Answer] = deque()
@@ -116,6 +120,7 @@ class Client:
                     b"",
                     called=self.address,
                     max_frame_bytes=MAX_FRAME_BYTES,
+                    any_name=self._any_name,
                 )
                 self._session.start()
                 self._flush(deadline)
@@ -135,6 +140,7 @@ class Client:
         assert self._session.peer is not None
         hello = self._session.peer
         self.cluster_id, self.node_id, self.level = hello.cluster_id, hello.node_id, hello.level
+        self.node_address = hello.address
 
     def request(
         self, make: Callable[[int, float], msg.Request], answer: type[Result], *, timeout: float | None = None
@@ -414,6 +420,8 @@ class Joiner:
     voter: bool
     security: Security
     seconds: float
+    voter_count: int = 0
+    """0 without `discover=`."""
 
     def join_cluster(self, node_id: str) -> InitialState:
         """Join the cluster, and return the initial content of the new node's database.
@@ -434,27 +442,27 @@ class Joiner:
                 with Client(
                     member, security=self.security, timeout=min(left, max(CALL_SECONDS, seconds - left))
                 ) as client:
-                    reply = client.request(
-                        lambda number, timeout: msg.JoinRequest(number, timeout, address, node_id, self.voter, *THIS),
-                        msg.JoinedAnswer,
-                        timeout=max(deadline - clock(), 0.0),
-                    )
+                    return self.ask(client, node_id, max(deadline - clock(), 0.0))
             except (UnreachableError, NotCommitted, OutcomeUnknown) as error:
                 unknown = unknown or isinstance(error, OutcomeUnknown)
                 why: ReplidictError = error
             except ReplidictError as error:
                 kind = SecurityError if isinstance(error, SecurityError) else ReplidictError
                 raise kind(f"{address} can't join the cluster of {member}: {error}") from error
-            else:
-                logger.info("%s: admitted by %s to a cluster of %s", address, member, ", ".join(reply.voters))
-                members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
-                return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))
             if clock() + RETRY_PAUSE >= deadline:
                 raise (OutcomeUnknown if unknown else NotCommitted)(
                     f"{address} could not join the cluster of {member} within {seconds:g} s: {why}. Start it again, "
                     "with the same directory: it continues from there"
                 ) from why
             time.sleep(RETRY_PAUSE)
+
+    def ask(self, client: Client, node_id: str, seconds: float) -> InitialState:
+        """Ask once to be admitted. Raises the error that the member reports."""
+        who = self.address, node_id, self.voter, *THIS, self.voter_count
+        reply = client.request(lambda i, t: msg.JoinRequest(i, t, *who), msg.JoinedAnswer, timeout=seconds)
+        logger.info("%s: admitted by %s to a cluster of %s", self.address, self.member, ", ".join(reply.voters))
+        members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
+        return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))
 
     def check_joined(self, path: Path, cluster_ids: Container[str], members: Iterable[str]) -> bool:
         """Raise `ValueError` if `member` and the node in the directory `path` belong to different clusters. Returns

@@ -9,6 +9,9 @@ from replidict.errors import brief
 
 MiB = 1024 * 1024
 
+VOTER_COUNT = 3
+"""The default of `voter_count`."""
+
 NO_NETWORK = "local"
 """The address of a node without a network."""
 

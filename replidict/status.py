@@ -173,6 +173,10 @@ class Status:
     member_changes: tuple[MemberChange, ...] = ()
     """The last 20 changes to the members that the leader made by itself, oldest first, each with its reason."""
 
+    waiting_for: str | None = None
+    """None for a member. Until a node with `discover` has founded or joined a cluster, this text says what it is
+    waiting for. Meanwhile it is a follower without a leader or peers, and its `cluster_id` is empty."""
+
 
 @dataclass(frozen=True)
 class LockInfo:

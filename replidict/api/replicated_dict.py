@@ -64,6 +64,7 @@ from replidict.node.arguments import (
     check_plain,
     check_takes,
     credentials_of,
+    discover_of,
     founders_of,
     listening_at,
     member_to_join,
@@ -71,6 +72,7 @@ from replidict.node.arguments import (
     seconds_of,
     text_of,
     ttl_of,
+    voter_count_of,
     warn_of_address,
     warn_of_options,
 )
@@ -79,7 +81,7 @@ from replidict.node.key_ranges import with_deadline, with_deadlines
 from replidict.node.keyspace import warn_of_pattern
 from replidict.node.operations import PLAIN
 from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
-from replidict.options import NO_NETWORK, Options
+from replidict.options import NO_NETWORK, VOTER_COUNT, Options
 from replidict.paths import expand_home
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -107,7 +109,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     once a majority of the voters has them on disk. Plain reads use this node's copy, without the network.
 
     The constructor returns once the files are open and the node listens at its address. With `join`, it also waits
-    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one.
+    until the node is a member. It does not wait for a leader. Later calls that need a leader wait for one. With
+    `discover`, a new node founds or joins a cluster in the background. Until then, it behaves like a node without a
+    leader, and `Status.waiting_for` says what it is waiting for.
 
     The object is thread-safe, and may also be used in signal handlers and finalizers. In the node's own thread, where
     codecs and finalizers may run, a call that would have to wait for the node raises an error instead. With
@@ -125,6 +129,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             in a container that can't bind the address that its peers use.
         peers: The addresses of the founding members. This node's own address may be included.
         join: The address of a member of a running cluster, which this new node joins as a learner.
+        discover: Where to find the other nodes, instead of `peers` and `join`: "host:port", a list of such addresses,
+            or a function that returns a list. A name stands for all its IP addresses. It is asked again every few
+            seconds, and must also list machines that are stopped. A new node joins the cluster that it finds, or
+            founds one when every address has answered that it has none. The cluster replaces lost voters by itself.
+        voter_count: With `discover`, how many members vote, and how many nodes it takes to found the cluster. The other
+            members are standbys.
         voter: Whether a node that joins becomes a voter once its log has caught up. If False, it remains a learner (a
             read replica).
         leader_priority: Among healthy voters, one with the highest priority leads. A node with priority 0 votes, but
@@ -169,6 +179,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         listen: str | None = None,
         peers: Strings = (),
         join: str | None = None,
+        discover: str | Strings | Callable[[], Iterable[str]] | None = None,
+        voter_count: int = VOTER_COUNT,
         voter: bool = True,
         leader_priority: int = 1,
         timeout: float = 10.0,
@@ -182,7 +194,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_kinds(options, codec, tls, share)
         warn_of_address(path, address)
         founders = founders_of(address, peers)
-        member = member_to_join(join, address, founders, voter)
+        listed = discover_of(discover, address, bool(peers) or join is not None)
+        source = discover if callable(discover) else None
+        member = member_to_join(join, address, founders, voter, listed is not None)
         seconds = seconds_of(timeout, "timeout")
         settings = NodeSettings(
             NO_NETWORK if address is None else member_of(address),
@@ -199,9 +213,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             leader_priority=number_of(
                 leader_priority, "leader_priority", "a whole number from 0 to 2**62 - 1", below=2**62
             ),
+            discover=listed,
+            voter_count=voter_count_of(voter_count, listed is not None),
         )
-        open_node = opener(settings, codec)
-        host = SharedNode(path, settings, codec, options, seconds) if share else open_node(self._locked(path))
+        open_node = opener(settings, codec, source)
+        host = SharedNode(path, settings, codec, options, seconds, source) if share else open_node(self._locked(path))
         self._use(DictCore.owning(host, codec, options, seconds))
 
     @classmethod

@@ -58,7 +58,7 @@ def status(client: Client, as_json: bool) -> None:
     connected = [address if address in found.connected else f"{address} (no connection)" for address in found.peers]
     print_fields([
         ("node", f"{found.address} ({found.node_id})"),
-        ("cluster", found.cluster_id),
+        ("cluster", found.cluster_id or f"none yet: waiting for {found.waiting_for}"),
         ("role", found.role),
         *([("read-only", found.read_only)] if found.read_only else []),
         ("leader", found.leader),

@@ -22,7 +22,7 @@ from replidict.command.lock import lock
 from replidict.command.options import PATH, Protection, protected
 from replidict.command.output import Failure, errors_as_messages, prepare_streams, require_stdout
 from replidict.errors import ReplidictError
-from replidict.options import Options
+from replidict.options import VOTER_COUNT, Options
 from replidict.security import is_same
 from replidict.storage.directory import FILE_NAME
 
@@ -50,7 +50,15 @@ logger = logging.getLogger(__name__)
 @click.option("--bootstrap", is_flag=True, help="Create a new cluster on the first start.")
 @click.option("--peer", "peers", multiple=True, metavar="HOST:PORT", help="A founding member; repeat for each one.")
 @click.option("--join", metavar="HOST:PORT", help="Join this member's cluster on the first start.")
-@click.option("--no-vote", is_flag=True, help="With --join: never count towards a majority.")
+@click.option(
+    "--discover", multiple=True, envvar="REPLIDICT_DISCOVER", metavar="HOST:PORT",
+    help="Find the other nodes here; may be repeated.",
+)  # fmt: skip
+@click.option(
+    "--voter-count", type=click.IntRange(1), default=VOTER_COUNT, envvar="REPLIDICT_VOTER_COUNT", metavar="N",
+    help=f"Voters with --discover. Default: {VOTER_COUNT}.",
+)  # fmt: skip
+@click.option("--no-vote", is_flag=True, help="With --join or --discover: never vote.")
 @click.option(
     "--leader-priority", type=click.IntRange(0), default=1, metavar="N",
     help="The highest leads; 0 never. Default: 1.",
@@ -64,11 +72,11 @@ logger = logging.getLogger(__name__)
 )  # fmt: skip
 @click.option(
     "--replace-after", default=Options.replace_after, show_default=True, metavar="SECONDS",
-    help="Wait before replacing a voter.",
+    help="Wait to replace a voter.",
 )  # fmt: skip
 @click.option(
     "--forget-after", default=Options.forget_after, show_default=True, metavar="SECONDS",
-    help="Wait before forgetting a standby.",
+    help="Wait to forget a standby.",
 )  # fmt: skip
 @protected
 @click.option("--http-token-file", type=PATH, help="File with the token for HTTP requests.")
@@ -81,6 +89,8 @@ def serve(
     bootstrap: bool,
     peers: tuple[str, ...],
     join: str | None,
+    discover: tuple[str, ...],
+    voter_count: int,
     no_vote: bool,
     leader_priority: int,
     heartbeat: float,
@@ -97,11 +107,15 @@ def serve(
     name = name or socket.gethostname()
     if join is not None and (bootstrap or peers):
         raise click.UsageError("--join joins a running cluster, --bootstrap and --peer found a new one: not both")
-    if no_vote and join is None:
-        raise click.UsageError("--no-vote goes with --join: founders all vote")
+    if discover and (bootstrap or peers or join is not None):
+        raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
+    if no_vote and join is None and not discover:
+        raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
     entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}
     for_new_node = bootstrap or peers or join is not None
-    if (directory / FILE_NAME).exists():
+    if discover:
+        entering = {"discover": ",".join(discover), "voter": not no_vote}
+    elif (directory / FILE_NAME).exists():
         if for_new_node:
             logger.info("%s: %s has a node already: --bootstrap, --peer and --join are for new ones", name, directory)
         # An existing node uses these addresses only to check that they belong to its own cluster.
@@ -110,7 +124,7 @@ def serve(
             if join is not None and not is_same(join, addr):
                 entering = {"join": join}
     elif not for_new_node:
-        raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join")
+        raise click.UsageError(f"{directory} is new: give --bootstrap, --peer or --join, or --discover")
     try:
         from replidict.http import server
     except ModuleNotFoundError as error:
@@ -119,7 +133,7 @@ def serve(
         heartbeat=heartbeat, election_timeout=election_timeout, replace_after=replace_after, forget_after=forget_after
     )
     node = {"address": addr, "listen": listen, "leader_priority": leader_priority, **protection, **entering}
-    server.run(name, directory, http, http_token_file, options, node)
+    server.run(name, directory, http, http_token_file, options, node | {"voter_count": voter_count})
 
 
 # -- main -------------------------------------------------------------------------------------------------------------

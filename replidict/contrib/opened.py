@@ -110,7 +110,7 @@ def opener(
         raise TypeError(f"prefix={prefix!r}: must be a str")
     if d is None and (path is not None or arguments.get("connect") is not None):
         complete = completed(path, arguments)
-        if any(complete.get(name) for name in ("address", "peers", "join")):
+        if any(complete.get(name) for name in ("address", "peers", "join", "discover")):
             opened(complete)
         return partial(opened, complete)
     given = getattr(d, "sync", d)
@@ -127,7 +127,7 @@ def argument_of(name: str, value: Any) -> Any:
             return [each for each in value.split(",") if each]
         if name == "timeout":
             return float(value)
-        if name == "leader_priority":
+        if name in ("leader_priority", "voter_count"):
             return int(value)
         if name in ("voter", "insecure", "share", "linearizable"):
             return {"true": True, "false": False}.get(value.lower(), value)

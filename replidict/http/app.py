@@ -402,12 +402,16 @@ class Endpoints:
             raise Problem("closed", "the node has stopped; its log says why")
         if status.stuck_on is not None:
             raise Problem("stuck", f"it has waited for its {status.stuck_on} for {status.stuck_seconds:.0f} s")
-        return JSONResponse({"status": "ok"})
+        waiting = {} if status.waiting_for is None else {"waiting_for": status.waiting_for}
+        return JSONResponse({"status": "ok", **waiting})
 
     async def readyz(self, request: Request) -> Response:
         """GET /readyz: whether there is a leader and this node has applied all writes that were acknowledged before the
         request."""
-        if self._dict.status().read_only is not None:
+        status = self._dict.status()
+        if status.waiting_for is not None:
+            raise Problem("not-ready", f"this node is not a member yet, and is waiting for {status.waiting_for}")
+        if status.read_only is not None:
             raise Problem("not-ready", "this node has lost its files, and is read-only; its log says what to do")
         if not await self._aio.wait_ready(READY_WITHIN):
             raise Problem("not-ready", f"no majority confirmed within {READY_WITHIN:g} s that this node is up to date")

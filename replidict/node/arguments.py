@@ -8,7 +8,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from types import CoroutineType, GeneratorType
 from typing import Any
@@ -16,7 +16,8 @@ from typing import Any
 from replidict.errors import EncodingError, SecurityError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
-from replidict.options import NO_NETWORK, Options
+from replidict.options import NO_NETWORK, VOTER_COUNT, Options
+from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.security import (
     TLS,
     Security,
@@ -139,12 +140,54 @@ def founders_of(address: str | None, peers: Strings) -> list[str]:
     return sorted({own, *founders})
 
 
-def member_to_join(join: str | None, address: str | None, founders: list[str], voter: bool) -> str | None:
-    """Return the address of the member to join, or None if the node joins no cluster."""
+def discover_of(discover: Any, address: str | None, joins_or_founds: bool) -> list[str] | None:
+    """Check `discover`, and return it as `NodeSettings.discover`. `joins_or_founds` says whether `join` or `peers` was
+    given."""
+    if discover is None:
+        return None
+    if joins_or_founds:
+        raise ValueError("discover= finds the other nodes by itself: leave out peers= and join=")
+    if address is None:
+        raise ValueError("discover= needs address=: the host:port at which the other nodes reach this one")
+    if callable(discover):
+        check_plain(discover, "ReplicatedDict", HAND_OVER)
+        check_takes(discover, "ReplicatedDict")
+        return []
+    if not (listed := discovered_addresses(discover)):
+        raise ValueError(f"discover={brief(discover)}: must have at least one address, as 'host:port'")
+    return listed
+
+
+def discovered_addresses(given: object) -> list[str]:
+    """Check the value of `discover`, or the result of its function, and return the addresses in normalized form. A str
+    may contain several, separated by commas."""
+    if isinstance(given, str):
+        given = [each.strip() for each in given.split(",") if each.strip()]
+    if isinstance(given, bytes) or not isinstance(given, Iterable):
+        raise ValueError(f"discover: {brief(given)} is not 'host:port' or a list of such addresses")
+    listed = list(islice(given, ADDRESSES_MAX + 1))
+    if len(listed) > ADDRESSES_MAX:
+        raise ValueError(f"discover: more than {ADDRESSES_MAX} addresses, which is the maximum")
+    return sorted({checked_address(each, "discover") for each in listed})
+
+
+def voter_count_of(voter_count: object, discovers: bool) -> int:
+    """Check `voter_count`, and return it."""
+    if isinstance(voter_count, bool) or not isinstance(voter_count, int) or not 1 <= voter_count <= ADDRESSES_MAX:
+        raise ValueError(f"voter_count={brief(voter_count)}: must be a whole number from 1 to {ADDRESSES_MAX}")
+    if not discovers and voter_count != VOTER_COUNT:
+        raise ValueError("voter_count= has no effect without discover=: give that as well, or leave it out")
+    return int(voter_count)
+
+
+def member_to_join(
+    join: str | None, address: str | None, founders: list[str], voter: bool, discovers: bool
+) -> str | None:
+    """Return the address of the member to join, or None if `join` is not given."""
     if not isinstance(voter, bool):
         raise ValueError(f"voter={brief(voter)}: must be True or False")
     if join is None:
-        if not voter:
+        if not voter and not discovers:
             raise ValueError("voter=False is for a node that joins: give join=, the address of a member, as well")
         return None
     if address is None:

@@ -113,6 +113,8 @@ class FeatureLevel:
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
+        if not self._engine.store.identity.cluster_id or self._least >= max(needed, AUTOPILOT_LEVEL):
+            return None  # the write only has to wait for a leader
         may_rise = (
             self._engine.clock()
             < self._last_change_at + LEVEL_WAIT_TIMEOUTS * self._engine.state.options.election_timeout
@@ -131,6 +133,8 @@ class FeatureLevel:
         """Return why the cluster has not reached this level, and what to do about it. Thread-safe."""
         old = self._older_than(needed)
         absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
+        if not self._engine.store.identity.cluster_id:
+            return "this node is not a member of a cluster yet: see its log"
         if old:
             who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
             return f"{who}: upgrade replidict there"

@@ -211,6 +211,8 @@ class LocalNode(ABC):
         """The part of an error message that says what to check if no leader can be reached."""
         status = self.status()
         missing = [peer for peer in status.peers if peer not in status.connected]
+        if status.waiting_for is not None:
+            return f"why {status.address} is not a member yet: it is waiting for {status.waiting_for}"
         if status.unreachable_leader is not None:
             return (
                 f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "

@@ -27,10 +27,13 @@ from replidict.node.local_node import LONGEST_PAUSE, OF_PARENT, LocalNode
 from replidict.options import NO_NETWORK, Options
 from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
+from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
+from replidict.security import named_among
 from replidict.status import Status
+from replidict.storage.directory import InitialState
 from replidict.storage.last_run import LastRun
-from replidict.storage.schema import is_founder_alone
+from replidict.storage.schema import Identity, is_founder_alone
 from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
 from replidict.threads import Background
@@ -94,6 +97,34 @@ class RaftNode(LocalNode, EngineListener):
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
         self._timers_due = self._full_step_due = float("-inf")
         self._calls_seen = 0
+        self.on_enter: Callable[[str], None] = lambda cluster_id: None
+        """Called when the node becomes a member, before it connects to the others."""
+        self.newcomer: Newcomer | None = None
+        """None unless the node has `discover=` and is not a member yet. Such a node runs without any members."""
+        if store.promises is not None:
+            self.newcomer = Newcomer(
+                store.identity,
+                store.promises,
+                voter=arguments.get("voter", True),
+                voter_count=arguments.get("voter_count") or 1,
+                save=store.save_promises,
+                enter=self._enter,
+                new_cluster_id=lambda: f"{self.engine.rng.getrandbits(128):032x}",
+            )
+
+    def _enter(self, beginning: InitialState) -> None:
+        """Become a member of the cluster that the newcomer has founded or joined."""
+        own, members = self.engine.address, beginning.members
+        known = named_among([*members.voters, *members.learners], own)
+        self.store.enter(Identity(beginning.cluster_id, beginning.node_id, known), members)
+        if known != own:
+            raise StorageError(f"{own} has joined a cluster that spells its address {known}: open it again to use that")
+        self._last_run.note_cluster(beginning.cluster_id)
+        self.on_enter(beginning.cluster_id)
+        self.engine.enter()
+        self.newcomer = None
+        voters = ", ".join(members.voters)
+        logger.info("%s: is a member of the cluster %s, whose voters are %s", own, beginning.cluster_id, voters)
 
     # -- the engine's listener ----------------------------------------------------------------------------------------
 
@@ -366,7 +397,7 @@ class RaftNode(LocalNode, EngineListener):
         members = engine.state.members
         if engine.address in members.learners or members.has_forgotten(store.identity.node_id):
             role = "learner"
-        stopped = self.failure is not None
+        stopped, newcomer = self.failure is not None, self.newcomer
         if stopped:
             role = "removed" if isinstance(self.failure, RemovedError) else "stopped"
         peers = sorted(engine.peers.values(), key=lambda peer: peer.address)
@@ -411,5 +442,6 @@ class RaftNode(LocalNode, EngineListener):
             voter_count=None if members.autopilot is None else members.autopilot.voter_count,
             standbys=tuple(sorted(members.standbys)),
             member_changes=members.changes,
+            waiting_for=None if newcomer is None else newcomer.waiting_for,
         )
         return self._with_faults(status)

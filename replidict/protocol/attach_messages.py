@@ -21,7 +21,7 @@ import msgspec
 
 from replidict import errors
 from replidict.errors import ReplidictError
-from replidict.options import Options
+from replidict.options import VOTER_COUNT, Options
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
 from replidict.status import Member, Status
 
@@ -67,6 +67,9 @@ class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
     own_codec: bool
     """Whether the program has its own `codec=`, which the node process must ask a program to run."""
     leader_priority: int = 1
+    discover: list[str] | None = None
+    """None without `discover=`. Empty if that is a function, which the node process must ask a program to call."""
+    voter_count: int = VOTER_COUNT
 
     @property
     def security(self) -> SecuritySettings:
@@ -160,6 +163,11 @@ class OfferCodec(_AttachMessage, frozen=True, tag=10):
     then on, the node process sends `Convert`, and the program answers `Converted`."""
 
 
+class OfferDiscover(_AttachMessage, frozen=True, tag=13):
+    """Like `OfferCodec`, for a program's `discover=` function. The node process sends the same message whenever it
+    needs the addresses, and the program answers `Discovered`."""
+
+
 class Connect(_AttachMessage, frozen=True, tag=11):
     """The first message of a connected process. Answer: `Connected` and `Pong`, or `AttachRefused`."""
 
@@ -198,8 +206,15 @@ class Converted(_AttachMessage, frozen=True):
     error: str = ""
 
 
+class Discovered(_AttachMessage, frozen=True):
+    """What a program's `discover=` function has returned, or why it has failed."""
+
+    addresses: list[str]
+    error: str = ""
+
+
 Request = ChangeMembers | GetMembers | MakeBackup
-FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec
+FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec | OfferDiscover
 FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report
 
 
@@ -217,6 +232,8 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     """The security settings with which the node runs. None if the host's release is older than 0.4.0."""
     wants_codec: bool = False
     """Whether a program with a custom codec should send `OfferCodec`."""
+    wants_discover: bool = False
+    """Whether a program whose `discover=` is a function should send `OfferDiscover`."""
 
 
 class AttachRefused(_AttachMessage, frozen=True, tag=2):
@@ -330,6 +347,7 @@ decode_from_connected = msgspec.msgpack.Decoder(FromConnected).decode
 decode_to_connected = msgspec.msgpack.Decoder(ToConnected).decode
 decode_convert = msgspec.msgpack.Decoder(Convert).decode
 decode_converted = msgspec.msgpack.Decoder(Converted).decode
+decode_discovered = msgspec.msgpack.Decoder(Discovered).decode
 decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
 
 

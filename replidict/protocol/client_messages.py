@@ -19,7 +19,8 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 
 from replidict.autopilot_state import AutopilotState
-from replidict.protocol.peer_messages import Number
+from replidict.protocol.discovery_messages import Founding, NodeReport
+from replidict.protocol.peer_messages import MembersAre, Number
 from replidict.status import LockInfo, Member, Status
 
 TIMEOUT_MAX = 3600.0  # seconds
@@ -283,6 +284,16 @@ class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
     revision: Number
 
 
+class DiscoverRequest(_Request, frozen=True, tag=50):
+    """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
+    its cluster and its address. Answer: `DiscoverAnswer`."""
+
+    since = 4
+    founding: Founding | None = None
+    cluster_id: _Text = ""
+    address: _Text = ""
+
+
 Request = (
     GetRequest
     | SetRequest
@@ -312,6 +323,7 @@ Request = (
     | ListJobsRequest
     | ListQueuesRequest
     | ChangeJobRequest
+    | DiscoverRequest
     | DeleteIfRequest
 )
 
@@ -471,6 +483,13 @@ class LimitsAnswer(_Answer, frozen=True, tag=23):
     value_bytes: int
 
 
+class DiscoverAnswer(_Answer, frozen=True, tag=50):
+    """A node's report and, if it is a member, the members that it knows."""
+
+    report: NodeReport
+    members: MembersAre | None = None
+
+
 Answer = (
     DoneAnswer
     | FailedAnswer
@@ -488,6 +507,7 @@ Answer = (
     | EntriesAnswer
     | CountAnswer
     | LimitsAnswer
+    | DiscoverAnswer
 )
 PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
 """Answers that are never the final answer to a request (rule 2)."""

@@ -364,6 +364,13 @@ class Engine(SyncObj):
 
     # -- members ----------------------------------------------------------------------------------------------------
 
+    def enter(self) -> None:
+        """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
+        members = self.store.members
+        self.state.configurations = Configurations(MemberSet.of(members.index, members))
+        self.replicated_log.follow_configuration()
+        self.needs_full_step = True
+
     def members_are(self) -> msg.MembersAre:
         """Return a message with the latest committed configuration, for nodes that may have missed it."""
         state, members = self.state, self.state.committed_members.stored()

@@ -39,6 +39,7 @@ from replidict.options import NO_NETWORK
 from replidict.protocol import attach_messages as msg
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
+from replidict.server.relay import Relay
 from replidict.status import Status
 from replidict.threads import Latch
 from replidict.transport import unix
@@ -58,9 +59,10 @@ class NodeProcess(logging.Handler):
     """State shared between `AttachedProcesses` and the main thread of a node process (see `node_process`). Also serves
     as that process's logging handler."""
 
-    def __init__(self, settings: msg.NodeSettings, codec: RelayedCodec | None = None) -> None:
+    def __init__(self, settings: msg.NodeSettings, codec: RelayedCodec | None = None, source: Relay | None = None):
+        """`codec` and `source` relay the programs' `codec=` and `discover=`, if this process needs them."""
         super().__init__()
-        self.settings, self.codec = settings, codec
+        self.settings, self.codec, self.source = settings, codec, source
         self.lines: deque[msg.Logged] = deque(maxlen=LINES_MAX)
         """Log lines of this process. The longest-attached program receives them and logs them."""
         self.gone: SimpleQueue[tuple[msg.Leave | msg.GiveWay | None, socket.socket]] = SimpleQueue()
@@ -88,7 +90,9 @@ class _Process(Subscriber):
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
-        self.takes_lines = self.offers_codec = False
+        self.takes_lines = False
+        self.relay: Relay | None = None
+        """The relay that takes over the connection, if the process has made an offer."""
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
@@ -136,6 +140,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         if node_process is not None:
             node_process.users = lambda: [each.pid for each in list(self._processes.values())]
         self._relay = None if node_process is None else node_process.codec
+        self._source = None if node_process is None else node_process.source
         if self._relay is not None:
             self._relay.is_fully_labelled = node.machine.is_fully_labelled
         self._order = count(1)
@@ -189,7 +194,8 @@ class AttachedProcesses(CopyFeed[_Process]):
             message = msg.decode_from_attached(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        if not process.attached and not isinstance(message, msg.Attach | msg.Leave | msg.GiveWay | msg.OfferCodec):
+        is_opening = isinstance(message, msg.Attach | msg.Leave | msg.GiveWay | msg.OfferCodec | msg.OfferDiscover)
+        if not process.attached and not is_opening:
             raise WireError("protocol", "it has sent a message before attaching")
         match message:
             case msg.Attach():
@@ -199,9 +205,9 @@ class AttachedProcesses(CopyFeed[_Process]):
             case msg.Leave() | msg.GiveWay():
                 process.leaves = message
                 process.connection.end("it has closed its dict")
-            case msg.OfferCodec():
-                process.offers_codec = True
-                process.connection.end("it only converts values")
+            case msg.OfferCodec() | msg.OfferDiscover():
+                process.relay = self._relay if isinstance(message, msg.OfferCodec) else self._source
+                process.connection.end("it only answers requests")
             case _:
                 self._handle(process, message)
                 return
@@ -221,7 +227,8 @@ class AttachedProcesses(CopyFeed[_Process]):
             )
         elif process.release.level < node.machine.level:
             why = too_old(process)
-        elif message.node_id and (message.cluster_id, message.node_id) != (identity.cluster_id, identity.node_id):
+        # The cluster id is empty if the process attached before the node became a member.
+        elif message.node_id not in ("", identity.node_id) or message.cluster_id not in ("", identity.cluster_id):
             why = (
                 f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
                 "more. Open the dict again"
@@ -236,6 +243,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 alone=node.is_founder_alone,
                 security=self._security,
                 wants_codec=self._relay is not None and identity.address != NO_NETWORK,
+                wants_discover=self._source is not None,
             )
             self._send(process, attached)
             if message.in_use is False:
@@ -282,8 +290,8 @@ class AttachedProcesses(CopyFeed[_Process]):
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
                 if process.leases:
                     self._node.leases.end(sorted(process.leases))
-            if process.offers_codec and self._relay is not None:
-                self._relay.add(process.connection.detach())
+            if process.relay is not None:
+                process.relay.add(process.connection.detach())
             elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):
                 self._node_process.gone.put((process.leaves, process.connection.detach()))
             else:

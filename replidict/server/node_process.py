@@ -41,6 +41,7 @@ from replidict.security import TLS, Security
 from replidict.server import open_node
 from replidict.server.attached_processes import NodeProcess
 from replidict.server.codec_relay import RelayedCodec
+from replidict.server.discover_source import RelayedSource, Source
 from replidict.server.open_node import OpenNode
 from replidict.storage.directory import Directory, InUseError, absolute, member_of
 from replidict.threads import clock
@@ -77,14 +78,15 @@ _KEPT = {"PYTHONHOME", "PYTHONPLATLIBDIR", "PYTHONUTF8", "PYTHONPYCACHEPREFIX", 
 modules, or wait at a prompt."""
 
 
-def opener(settings: msg.NodeSettings, codec: Codec) -> Callable[..., OpenNode]:
-    """Check the network settings, and return a function that opens the node in a locked directory.
+def opener(settings: msg.NodeSettings, codec: Codec, source: Source | None) -> Callable[..., OpenNode]:
+    """Check the network settings, and return a function that opens the node in a locked directory. `source` is
+    the program's `discover=`, if that is a function.
 
     Raises `ValueError` or `SecurityError` if the settings are wrong. The returned function raises the same errors as
     `OpenNode`.
     """
     security, join = joining(settings)
-    return partial(OpenNode, settings=settings, security=security, join=join, codec=codec)
+    return partial(OpenNode, settings=settings, security=security, join=join, codec=codec, source=source)
 
 
 def joining(settings: msg.NodeSettings) -> tuple[Security | None, Joiner | None]:
@@ -258,10 +260,10 @@ class NodeInProgram:
     """The node of a shared dict, in a program that can't start a node process (rule 5). The program attaches to it like
     all others. When the program closes its dict, one of the others takes over."""
 
-    def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec) -> None:
+    def __init__(self, directory: Directory, settings: msg.NodeSettings, codec: Codec, source: Source | None) -> None:
         """Open the node. Raises the same errors as `OpenNode`, or `AttachOnlyError`."""
         self._process = NodeProcess(settings)
-        self._host = _open(directory, self._process, codec)
+        self._host = _open(directory, self._process, codec, source)
 
     def close(self) -> None:
         """Close the node, and all connections to it."""
@@ -271,11 +273,11 @@ class NodeInProgram:
                 self._process.gone.get_nowait()[1].close()
 
 
-def _open(directory: Directory, process: NodeProcess, codec: Codec) -> OpenNode:
+def _open(directory: Directory, process: NodeProcess, codec: Codec, source: Source | None) -> OpenNode:
     """Open the node, and let programs attach. If that fails, the directory is released."""
     settings = process.settings
     try:
-        open_it = opener(settings, codec)
+        open_it = opener(settings, codec, source)
         if settings.address == NO_NETWORK and member_of(directory.path) not in (None, NO_NETWORK):
             raise msg.AttachOnlyError
     except BaseException:
@@ -306,14 +308,15 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     size = int.from_bytes(channel.recv(4, socket.MSG_WAITALL), "big")
     settings = msg.decode_settings(channel.recv(size, socket.MSG_WAITALL))
-    process = NodeProcess(settings, RelayedCodec() if settings.own_codec else None)
+    source = RelayedSource() if settings.discover == [] else None
+    process = NodeProcess(settings, RelayedCodec() if settings.own_codec else None, source)
     life = _Lifetime(process)
     logger = logging.getLogger("replidict")
     logger.addHandler(process)
     logger.setLevel(logging.DEBUG)
     host = None
     try:
-        host = _open(Directory(path, lock), process, process.codec or DEFAULT_CODEC)
+        host = _open(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source)
         answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
         answer = msg.error_reply(0, error)

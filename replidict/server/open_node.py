@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import random
+import uuid
 import warnings
 import weakref
 from collections import deque
@@ -30,17 +31,28 @@ from replidict.node.raft_node import RaftNode
 from replidict.operating_system import boot_id
 from replidict.options import NO_NETWORK
 from replidict.protocol.attach_messages import NodeSettings
+from replidict.protocol.discovery_messages import Promises
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcess
 from replidict.server.connected_processes import ConnectedProcesses
+from replidict.server.discover_source import Source
+from replidict.server.discovery import Discovery
 from replidict.server.join_check import JoinCheck
 from replidict.server.request_handler import RequestHandler
 from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
-from replidict.storage.directory import DISK_ADVICE, Directory, InitialState, InUseError, absolute, founded_by
+from replidict.storage.directory import (
+    DISK_ADVICE,
+    Directory,
+    InitialState,
+    InUseError,
+    absolute,
+    founded_by,
+    without_cluster,
+)
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles, PathListener
 from replidict.storage.schema import Identity, old_clusters
@@ -184,12 +196,13 @@ class OpenNode:
         join: Joiner | None,
         codec: Codec,
         *,
+        source: Source | None = None,
         shared: bool = False,
     ) -> None:
         """Open the node in a locked directory, listen for other nodes, and start the threads.
 
         The directory is released when the node stops, or if the node can't be opened. If the directory is empty, the
-        node founds a cluster or, with `join`, joins one.
+        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background.
 
         Args:
             directory: The locked directory.
@@ -197,6 +210,7 @@ class OpenNode:
             security: Protects the connections. None for a node without a network.
             join: Adds the node to a running cluster. None if the node should not join one.
             codec: Encodes the values.
+            source: The program's `discover=`, if that is a function.
             shared: Whether other processes will attach.
 
         Raises:
@@ -209,7 +223,7 @@ class OpenNode:
         self._node_process: NodeProcess | None = None
         self.stop_callbacks = StopCallbacks()
         self._to_start: dict[str, bool] = {}  # empty for now, so that a write in `recover` starts no threads
-        self._helpers: list[Automatic | JoinCheck | RegularWork | SupersedeNotifier] = []
+        self._helpers: list[Automatic | Discovery | JoinCheck | RegularWork | SupersedeNotifier] = []
         self._security_settings, options = settings.security, settings.options
         with ExitStack() as cleanup:
             self.directory = directory
@@ -230,6 +244,8 @@ class OpenNode:
                 background=Workers(f"{OWN_THREADS}snapshot", 1),
                 snapshot_directory=directory.path,
                 leader_priority=settings.leader_priority,
+                voter_count=None if settings.discover is None else settings.voter_count,
+                voter=settings.voter or settings.discover is None,
                 node_id_at=None if security is None else partial(_node_id_at, security),
                 wake=self._wake,
                 boot_id=boot_id(),
@@ -247,6 +263,7 @@ class OpenNode:
             transport = self.node.engine.transport
             if isinstance(transport, TcpTransport):
                 clients, transport.on_process = transport.clients, self._connected.add
+                self.node.on_enter = transport.enter
                 self._request_handler = RequestHandler(
                     self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
                 )
@@ -254,6 +271,9 @@ class OpenNode:
             self._helpers.append(self._automatic)
             if security is not None:
                 self._helpers += supersede_notifiers(self.node, security, store.recovered)
+                if (listed := settings.discover) is not None:
+                    given = listed.copy if listed or source is None else source
+                    self._helpers.append(Discovery(self.node, security, given, settings.voter, settings.voter_count))
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
                     self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
@@ -329,7 +349,9 @@ class OpenNode:
         cleanup.callback(_files.discard, directory.file)
         if join is not None:
             joined = directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
-        elif directory.create_database(address, partial(_found, directory, settings.founders)):
+        elif settings.discover is not None and directory.joining.exists():
+            directory.create_database(address, partial(_resume_joining, directory, settings))
+        elif directory.create_database(address, partial(_found, directory, settings)):
             cleanup.callback(directory.file.unlink)
             cleanup.callback(directory.mark.unlink, missing_ok=True)
         try:
@@ -354,6 +376,11 @@ class OpenNode:
         own = store.identity.address
         if named_among([own], address) != own:
             raise another_address(directory.path, own, address, members == {own})
+        if store.promises is not None and settings.discover is None:
+            raise ValueError(
+                f"{directory.path} is that of a node with discover= that is not a member yet, and other nodes may "
+                "count on its promises: give discover= again, or give this node an empty directory"
+            )
         if store.members.excludes(store.identity):
             raise removed(own)
         if not (store.members.index or store.log.last_index):
@@ -625,10 +652,19 @@ def _admit(directory: Directory, address: str, listen: str | None, join: Joiner)
     return join.join_cluster(directory.new_identity())
 
 
-def _found(directory: Directory, founders: list[str]) -> InitialState:
+def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialState:
+    """Continue an interrupted `join=` with `discover=`. The node may have been admitted, so it must never found."""
+    for sock in listening(settings.address, settings.listen):  # fail before the directory belongs to this address
+        sock.close()
+    return without_cluster(directory.new_identity(), Promises(joining="unknown"))
+
+
+def _found(directory: Directory, settings: NodeSettings) -> InitialState:
+    if settings.discover is not None:
+        return without_cluster(uuid.uuid4().hex, Promises())
     if directory.joining.exists():
         raise ValueError(
             f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
             "give join= again, or, to found a cluster instead, an empty directory"
         )
-    return founded_by(founders)
+    return founded_by(settings.founders)

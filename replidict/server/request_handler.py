@@ -44,6 +44,7 @@ from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswe
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.security import member_of
 from replidict.server.codec_relay import RelayedCodec
+from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
 from replidict.status import Status
 from replidict.storage.directory import remove
@@ -156,6 +157,7 @@ _REQUESTS = {
     "changes": (msg.AddPeerRequest, msg.RemovePeerRequest, msg.TransferRequest, msg.JoinRequest),
     "looks": (
         msg.GetRequest, msg.GetMembersRequest, msg.SupersedeRequest, msg.GetLocksRequest, msg.GetLimitsRequest,
+        msg.DiscoverRequest,
     ),
     "lists": (msg.ListKeysRequest, msg.ListQueuesRequest),
     "copies": (msg.BackupRequest, msg.ExportRequest, msg.ListJobsRequest),
@@ -358,6 +360,8 @@ class RequestHandler:
                 return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
             case msg.GetMembersRequest():
                 return msg.MembersAnswer(request.id, list(self._cluster.members()))
+            case msg.DiscoverRequest():
+                return self._node.call_and_wait(partial(answer_to, request, self._node))
             case msg.JoinRequest():
                 return self._admit(request, left)
         raise AssertionError(request)

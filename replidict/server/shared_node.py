@@ -7,6 +7,7 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -28,13 +29,15 @@ from replidict.options import NO_NETWORK, Options
 from replidict.paths import expand_home
 from replidict.protocol import attach_messages as msg
 from replidict.security import named_among
-from replidict.server.codec_relay import CodecOffer
+from replidict.server.codec_relay import ValueConverter
 from replidict.server.copy_host import AttachedAdmin, CopyHost
+from replidict.server.discover_source import Source, answer_relay
 from replidict.server.node_process import PAUSE, NodeInProgram, NodeStart, joining, node_command, reap
 from replidict.server.open_node import (
     another_address,
     founded_alone,
 )
+from replidict.server.relay import Offer
 from replidict.storage.directory import Directory, InUseError, absolute
 from replidict.threads import clock
 from replidict.transport import unix
@@ -52,7 +55,7 @@ from replidict.version import THIS
 #    locks, leases and watches continue.
 # 2. Opening a dict only connects to the node process. The copy and the thread are created on first use, so a program
 #    can open a dict, fork, and use the dict in the children.
-#    The exception is a thread that runs the program's codec for the node's network clients (see `codec_relay`).
+#    The exceptions are the threads that run the program's codec and `discover=` function for the node (see `relay`).
 # 3. A forked child makes its own connection and copy. Locks and leases stay with the parent.
 
 
@@ -106,9 +109,10 @@ class SharedNode(CopyHost):
         codec: Codec,
         options: Options,
         timeout: float,
+        source: Source | None = None,
     ) -> None:
         """Connect to the node process, or start it with these settings. If `settings` is None, wait until another
-        program has started it.
+        program has started it. `source` is the program's `discover=`, if that is a function.
 
         Raises `ValueError` if the node runs with different settings, or `ReplidictError` if no node process answers
         within `timeout` seconds. If the node process can't open the node, raises the error that it reports.
@@ -116,6 +120,7 @@ class SharedNode(CopyHost):
         self.path = absolute(path)
         self._settings, self._attach_only = settings, settings is None
         self._given, self._codec = settings, codec  # `_learn` replaces `_settings` with those of the running node
+        self._source = source
         self._log_throttle = LogThrottle(str(self.path))
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
         super().__init__(str(self.path), codec, options, timeout, link)
@@ -133,7 +138,7 @@ class SharedNode(CopyHost):
         attribute becomes None."""
         self._starting: NodeStart | None = None
         self._in_program: NodeInProgram | None = None
-        self._codec_offer: CodecOffer | None = None
+        self._offers: dict[str, Offer] = {}  # by the name of the argument
         self._start_at = float("-inf")
         self._node_pid: int | None = None
         self.cluster = self.backups = SharedAdmin(self.node, self._timeout)
@@ -208,13 +213,15 @@ class SharedNode(CopyHost):
                 if name in ("durability", "lease_reads"):
                     return ValueError(f"{self.path}: {why}")
                 self._log_throttle.log(name, clock(), why)
-            priority = (reply.settings or wanted).leader_priority
-            if wanted.address != NO_NETWORK and priority != wanted.leader_priority:
-                why = (
-                    f"the node of this shared dict runs with leader_priority={priority}, not "
-                    f"{wanted.leader_priority}: to change it, stop all programs that share the dict, then start them"
-                )
-                self._log_throttle.log("leader_priority", clock(), why)
+            for name in ("leader_priority", "discover", "voter_count") if wanted.address != NO_NETWORK else ():
+                ours, theirs = getattr(wanted, name), getattr(reply.settings or wanted, name)
+                if ours != theirs:
+                    ours, theirs = ("<a function>" if each == [] else each for each in (ours, theirs))
+                    why = (
+                        f"the node of this shared dict runs with {name}={theirs}, not {ours}: to change it, stop all "
+                        "programs that share the dict, then start them"
+                    )
+                    self._log_throttle.log(name, clock(), why)
         self._learn(reply)
         return None
 
@@ -222,8 +229,10 @@ class SharedNode(CopyHost):
         """Remember the node process's settings, so that this program can restart that process if it exits.
         `replidict serve` doesn't send its settings, so a program attached to it can restart the node only if the
         program was given the node's `address=`."""
-        if attached.wants_codec and not isinstance(self._codec, FaithfulCodec) and not workers_will_be_forked():
-            self._offer_codec()
+        if attached.wants_codec and not isinstance(self._codec, FaithfulCodec):
+            self._offer("codec=", msg.OfferCodec(), ValueConverter(self._codec))
+        if attached.wants_discover and self._source is not None:
+            self._offer("discover=", msg.OfferDiscover(), partial(answer_relay, self._source))
         if self._attach_only:
             return
         self._compare_security(attached)
@@ -232,17 +241,20 @@ class SharedNode(CopyHost):
         elif attached.address != NO_NETWORK and self._settings is not None and self._settings.address == NO_NETWORK:
             self._settings = None
 
-    def _offer_codec(self) -> None:
-        """Run this program's codec for the node process that has just accepted it."""
+    def _offer(self, name: str, message: msg.OfferCodec | msg.OfferDiscover, answer: Callable[[bytes], bytes]) -> None:
+        """Run this program's code for the node process that has just accepted it. `name` is that of the argument."""
+        if workers_will_be_forked():
+            return
+        previous = self._offers.get(name)
         try:
-            previous, self._codec_offer = self._codec_offer, CodecOffer(self.path, self._codec)
+            self._offers[name] = offer = Offer(self.path, message, answer)
         except RuntimeError as error:
-            self._log_throttle.log("codec", clock(), f"this program can't run its codec for network clients: {error}")
+            self._log_throttle.log(name, clock(), f"this program can't run its {name} for the node: {error}")
             return
         if previous is not None:
             previous.stop()
         if self._closing:  # `close` may have missed the new offer
-            self._codec_offer.stop()
+            offer.stop()
 
     def _compare_security(self, attached: msg.Attached) -> None:
         """Log a warning if the node runs with other security settings than this program has given. This is not an
@@ -305,7 +317,8 @@ class SharedNode(CopyHost):
             if (command := node_command()) is not None:
                 self._starting = NodeStart(command, directory, self._settings)
             else:
-                failed, self._in_program = self._in_program, NodeInProgram(directory, self._settings, self._codec)
+                started = NodeInProgram(directory, self._settings, self._codec, self._source)
+                failed, self._in_program = self._in_program, started
                 if failed is not None:
                     failed.close()
         except InUseError:
@@ -348,10 +361,10 @@ class SharedNode(CopyHost):
             starting.close()
         if self._in_program is not None:
             self._in_program.close()
-        if self._codec_offer is not None:
-            self._codec_offer.stop()
+        for offer in list(self._offers.values()):
+            offer.stop()
             if can_wait:
-                self._codec_offer.thread.join(LEAVE_WITHIN)
+                offer.thread.join(LEAVE_WITHIN)
         if can_wait:
             self._await_end()
 

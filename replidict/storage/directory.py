@@ -26,6 +26,7 @@ from replidict.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock,
 from replidict.operating_system import sync as sync
 from replidict.paths import FILE_NAME as FILE_NAME
 from replidict.paths import expand_home
+from replidict.protocol.discovery_messages import Promises
 from replidict.security import named_among
 from replidict.storage import ballast, schema
 from replidict.storage.lost_files import refuse_if_lost
@@ -381,6 +382,8 @@ class InitialState(NamedTuple):
     cluster_id: str
     node_id: str
     members: schema.Members
+    promises: Promises | None = None
+    """Only for a node that has no cluster yet."""
 
 
 def founded_by(voters: Iterable[str]) -> InitialState:
@@ -391,6 +394,11 @@ def founded_by(voters: Iterable[str]) -> InitialState:
     founders = sorted(voters)
     cluster_id = uuid.uuid5(uuid.NAMESPACE_OID, "replidict " + " ".join(founders)).hex
     return InitialState(cluster_id, uuid.uuid4().hex, schema.Members(0, founders, []))
+
+
+def without_cluster(node_id: str, promises: Promises) -> InitialState:
+    """Return the initial content for a node with `discover=`, which has no cluster until it is a member."""
+    return InitialState("", node_id, schema.Members(0, [], []), promises)
 
 
 def absolute(path: str | os.PathLike[str]) -> Path:
@@ -607,7 +615,7 @@ def write_initial_metadata(db: sqlite3.Connection, address: str, beginning: Init
         "members": beginning.members,
         "pins": schema.Pins({}),
     }
-    schema.put_metadata(db, metadata)
+    schema.put_metadata(db, metadata if beginning.promises is None else metadata | {"promises": beginning.promises})
 
 
 def private(path: str, flags: int) -> int:

@@ -90,6 +90,11 @@ class LastRun:
             run.term, run.offset = term, offset - tolerance
             self._write()
 
+    def note_cluster(self, cluster_id: str) -> None:
+        """Record the cluster of a node that has just become a member."""
+        self._run.node = cluster_id, self._run.node[1]
+        self._write()
+
     def note_leases(self, ids: range) -> None:
         """Record the range from which this process takes its lease ids."""
         self._run.leases = [*self._run.leases, (ids.start, ids.stop)][-RUNS:]

@@ -17,6 +17,7 @@ import msgspec
 
 from replidict.autopilot_state import AutopilotState
 from replidict.machine import commands as cmd
+from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.peer_messages import Entry
 from replidict.version import LEVEL
 
@@ -35,6 +36,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """The cluster and the node to which a file belongs."""
 
     cluster_id: str
+    """Empty until a node with `discover=` has become a member."""
     node_id: str
     address: str
 
@@ -95,6 +97,8 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
 
     def excludes(self, node: Identity) -> bool:
         """Whether this configuration shows that the node was removed for good. A forgotten node may come back."""
+        if not node.cluster_id:
+            return False  # it has never been a member
         is_member = node.address in (*self.voters, *self.learners)
         if self.autopilot is None:
             return not is_member
@@ -231,9 +235,10 @@ METADATA: dict[str, Any] = {
     "pins": Pins,
     "origin": Origin,
     "recovered": Recovered,
+    "promises": Promises,
 }
 """The rows that `fact` may have, and their types. Only a backup has an `origin`, and only the founder of a recovered
-cluster has `recovered` (see `offline`)."""
+cluster has `recovered` (see `offline`). Only a node that is not a member yet has `promises`."""
 
 
 def metadata_rows(db: sqlite3.Connection, database: str = "main") -> Generator[tuple[str, bytes]]:

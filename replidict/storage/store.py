@@ -26,6 +26,7 @@ import msgspec
 from replidict.errors import StorageError
 from replidict.logging_thread import Logger
 from replidict.machine.state_machine import StateMachine
+from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import ballast, directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
@@ -93,7 +94,7 @@ class Store:
             self._page_bytes: int = connection.execute("PRAGMA page_size").fetchone()[0]
             self.format = FileFormat(connection)
             metadata = schema.read_metadata(schema.metadata_rows(connection))
-            if missing := schema.METADATA.keys() - {"origin", "recovered"} - metadata.keys():
+            if missing := schema.METADATA.keys() - {"origin", "recovered", "promises"} - metadata.keys():
                 raise self.broken(f"it lacks the facts {sorted(missing)}")
             self.identity: schema.Identity = metadata["identity"]
             self._vote: schema.Vote = metadata["vote"]
@@ -103,6 +104,10 @@ class Store:
             self.pins: dict[str, str] = metadata["pins"].node_ids
             """The node ids of the members that this node has seen so far, by address."""
             self.recovered: schema.Recovered | None = metadata.get("recovered")
+            self.promises: Promises | None = metadata.get("promises")
+            """None once the node is a member."""
+            if (self.promises is None) != bool(self.identity.cluster_id):
+                raise self.broken("it must have either a cluster or the fact 'promises'")
             self.log, self.committed = log.load_log(
                 connection, self.format.number, metadata["log_start"], self.applied.index, self._read_log
             )
@@ -173,6 +178,19 @@ class Store:
         with self._write(), self._transaction():
             self._put_metadata(pins=schema.Pins(self.pins))
         return None
+
+    def save_promises(self, promises: Promises) -> None:
+        """Write the promises of a node that is not a member yet."""
+        with self._write(), self._transaction():
+            self._put_metadata(promises=promises)
+        self.promises = promises
+
+    def enter(self, identity: schema.Identity, members: schema.Members) -> None:
+        """Write that this node has become a member of a cluster."""
+        with self._write(), self._transaction():
+            self._put_metadata(identity=identity, members=members)
+            self._db.execute("DELETE FROM fact WHERE name = 'promises'")
+        self.identity, self.members, self.promises = identity, members, None
 
     # -- writing --------------------------------------------------------------------------------------------------
 

@@ -105,9 +105,9 @@ class Pair:
         kind has already been logged (rule 3)."""
         self._wait(now)
         level = logging.INFO if code == "crossed" else logging.WARNING
-        if code == "occupied" or (code == "absent" and not self._met):
-            # At first, both are normal: the founders don't all start at the same moment, and a connection from before a
-            # restart may not have timed out yet.
+        if code in ("occupied", "early") or (code == "absent" and not self._met):
+            # At first, these are normal: the founders don't all start at the same moment, and a connection from before
+            # a restart may not have timed out yet.
             self._missed_since = min(self._missed_since, now)
             if now - self._missed_since < MISSED_AFTER:
                 level = logging.INFO

@@ -147,7 +147,7 @@ FIRST_INPUT_MAX_BYTES = 64 * 1024
 PING, CLOSE = b"\x00", b"\x01"
 
 _REFUSALS = frozenset(
-    {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied"}
+    {"mode", "version", "cluster", "address", "name", "secret", "identity", "member", "crossed", "occupied", "early"}
 )
 """The error codes that a session accepts in `Refused`."""
 
@@ -163,7 +163,7 @@ class NodeIdentity:
     """The identity of a node or client."""
 
     cluster_id: str
-    """The id of the cluster. Empty for a client that accepts any cluster."""
+    """The id of the cluster. Empty for a client that accepts any cluster, and for a node that is not a member yet."""
     node_id: str
     """The id that was created with the node's database. Empty for a client."""
     address: str
@@ -225,6 +225,7 @@ class WireSession:
         admit: Returns why the node that has sent this `Hello` is refused, as (code, text), or None if it is accepted.
         farewell: Returns the message for an authenticated node that is refused with the code "member", or None to send
             only the reason.
+        any_name: For a client: check the certificate against the address that the node claims, not against `called`.
     """
 
     def __init__(
@@ -237,6 +238,7 @@ class WireSession:
         max_frame_bytes: int,
         admit: Callable[[Hello], tuple[str, str] | None] = lambda hello: None,
         farewell: Callable[[], Message | None] = lambda: None,
+        any_name: bool = False,
     ) -> None:
         self.state = SessionState.AWAIT_HELLO if called is None else SessionState.CALLING
         self.peer: Hello | None = None
@@ -252,7 +254,7 @@ class WireSession:
         self.output: list[bytes] = []
         self.tag_bytes = TAG_BYTES if security.mode == "secret" else 0
         self._me, self._security, self._key, self._called = me, security, key, called
-        self._admit, self._bid_farewell = admit, farewell
+        self._admit, self._bid_farewell, self._any_name = admit, farewell, any_name
         self._decode: Callable[[bytearray], Received] = decode
         self._max_frame_bytes = max_frame_bytes
         self._reader = FrameReader(HANDSHAKE_MAX_BYTES)
@@ -303,7 +305,8 @@ class WireSession:
             if self.tls is not None:
                 data = self.tls.decrypt(data)
                 if self.state is SessionState.CALLING and self.tls.up:
-                    self._check_name(self._called or "")
+                    if not self._any_name:
+                        self._check_name(self._called or "")
                     self._send_hello()
             for body in self._reader.cut(data):
                 if self.state is not SessionState.OPEN:
@@ -445,6 +448,8 @@ class WireSession:
                          f"{hello.mode!r}: give nodes and clients the same tls= or secret=")  # fmt: skip
         caller, cluster_id = (me, hello.cluster_id) if calling else (hello, me.cluster_id)
         self.is_client = not caller.address
+        if not self.is_client and not me.cluster_id:
+            self._refuse("early", f"{me.address} is not a member of any cluster yet")
         if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
             self._refuse("cluster", f"{it} belongs to another cluster than {me.address or 'this client'}: check "
                          "address= and peers= of both, and that neither runs on a copied directory. Only the first "
@@ -454,6 +459,8 @@ class WireSession:
         if self.is_client:
             if not calling and hello.node_id:
                 self._refuse("address", "a node needs an address, and a client has no node id")
+            if self._any_name:
+                self._check_name(hello.address)
             self.keeps_copy = caller.keeps_copy
             self._decode = _undecoded if self.keeps_copy else decode_answer if calling else decode_request
         elif not calling:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -173,6 +174,10 @@ class TcpTransport(Transport):
         self._dialing.probes.pop(node.id, None)
         if peer is not None and peer.calling is not None:
             self._traffic.fail(peer.calling, "dropped", "it is no longer a member")
+
+    def enter(self, cluster_id: str) -> None:
+        """Accept the nodes of this cluster, because this node has become a member. So far, it had no cluster."""
+        self._me, self._key = replace(self._me, cluster_id=cluster_id), self._security.stretch(cluster_id)
 
     def close_peer(self, node: Node) -> None:
         """Disconnect a node. It may connect again immediately."""
@@ -413,7 +418,7 @@ class TcpTransport(Transport):
     def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
         engine has refused the process, which the engine logs itself."""
-        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate"):
+        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early"):
             return
         session = connection.session
         who = connection.remote

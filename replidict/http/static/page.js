@@ -50,6 +50,7 @@ function noticeOf({status, members}) {
   if (status.role === "removed") return ["This node is no longer a member of its cluster, and has stopped.", "bad"];
   if (status.read_only) return [status.read_only, "bad"];
   if (status.stuck_on) return [`This node is stuck on its ${status.stuck_on}. See its log for the reason.`, "bad"];
+  if (status.waiting_for) return [`This node is not a member yet. It is waiting for ${status.waiting_for}.`, "bad"];
   if (all > 1 && reached === 1) {
     const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
     return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];

@@ -424,7 +424,7 @@ class SimulatedTransport(Transport):
         """The peers to connect to, by address."""
         self._network = network
         self._engine: MemberInterface = engine
-        self._on_send = on_send
+        self._on_send, self._store = on_send, engine.store
         self._live: dict[str, SimulatedConnection] = {}
         self._closed: dict[str, SimulatedConnection] = {}  # the most recent connection that each peer has closed
         self._parting: set[SimulatedConnection] = set()  # connections from nodes that are not members
@@ -508,7 +508,9 @@ class SimulatedTransport(Transport):
     def _called(self, connection: SimulatedConnection, node: Node | None) -> None:
         """Process a connection attempt by another node."""
         connection.hellos[self.address] = self.hello
-        if node is None:
+        if not self._store.identity.cluster_id:
+            self._network.refuse(connection, connection.other(self.address), "early", "it is not a member yet")
+        elif node is None:
             self._parting.add(connection)
             self._network.bid_farewell(connection, encode(self._engine.members_are()))
         elif self._admits(connection):

@@ -1,0 +1,317 @@
+"""How an empty node with `discover=` becomes a member: it joins the cluster that it finds, or founds one with others.
+
+This module has no clock, socket or thread. `Newcomer.round` is a generator that yields what to ask, and its caller
+sends it the answers. The danger is two clusters, so when in doubt, a node waits.
+
+Rules:
+
+1. A founding needs `voter_count` nodes that may vote, counted by id. It also needs an answer from every address that
+   any of the nodes knows, saying that there is no cluster. A failed lookup or connection is not an answer.
+2. Every node that has answered must first promise, and its promise is on disk before it is sent. A node refuses other
+   foundings until the proposer has withdrawn this one. So two foundings that share a node can't both succeed.
+3. A proposal succeeds when its proposer becomes a member. If the proposer gives up or restarts before that, the
+   proposal is withdrawn. Proposals are numbered, so a late answer can't withdraw a newer one.
+4. The other founders become members when they find that the cluster exists. Founders are named by node id, so a node
+   that has lost its disk is not taken for the founder that had its address.
+5. A proposer that has lost its disk can't withdraw. Its founding may be superseded if all its founders' addresses
+   answer, and the founders that are gone are not a majority. The other founders then never enter it, so it can never
+   elect a leader.
+6. A node records that it is joining before it asks to join. From then on, no founding that includes it can succeed.
+7. A node that finds two clusters joins neither.
+
+Promises are requested in the order of the node ids. So of several simultaneous proposals, one gets them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from replidict.autopilot_state import AutopilotState
+from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
+from replidict.storage.directory import InitialState
+from replidict.storage.schema import Identity, Members
+
+NAMED_MAX = 5
+"""How many addresses a message lists."""
+
+Answers = Mapping[str, NodeReport | str]
+"""For each address, the report of the node there, or the reason why there is none."""
+
+
+class Ask(NamedTuple):
+    """Ask these addresses for their reports and, with `founding`, for a promise. The result is `Answers`."""
+
+    addresses: list[str]
+    founding: Founding | None = None
+
+
+class Join(NamedTuple):
+    """Ask the member at `address` to admit this node, if it still belongs to this cluster. The result is an
+    `InitialState`, or the reason why the node was not admitted."""
+
+    address: str
+    cluster_id: str
+
+
+Round = Generator[Ask | Join, Any, None]
+
+
+class Newcomer:
+    """A node that is not a member yet. Only the node's thread may call the methods."""
+
+    def __init__(
+        self,
+        identity: Identity,
+        promises: Promises,
+        *,
+        voter: bool,
+        voter_count: int,
+        save: Callable[[Promises], None],
+        enter: Callable[[InitialState], None],
+        new_cluster_id: Callable[[], str],
+    ) -> None:
+        """`save` stores the promises, and `enter` makes the node a member. Both return once that is on disk."""
+        self._address, self._node_id = identity.address, identity.node_id
+        self._promises, self._voter, self._voter_count = promises, voter, voter_count
+        self._save, self._enter, self._new_cluster_id = save, enter, new_cluster_id
+        self._listed: list[str] = []
+        self._lookup_error = "it has not returned yet"
+        self._proposing = False
+        self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
+        self._joins = 0
+        self.waiting_for = "the first answers from the addresses of discover="
+        """What the node is waiting for, as the end of a sentence."""
+        self.in_conflict = False
+        """Whether the node has found more than one cluster."""
+
+    # -- answering ----------------------------------------------------------------------------------------------------
+
+    def report(self) -> NodeReport:
+        """Return this node's report."""
+        promises = self._promises
+        known = {*self._listed, *(address for given in promises.given for address in given.founders)}
+        return NodeReport(
+            self._node_id, self._address, "", sorted(known), self._lookup_error, self._voter, self._voter_count,
+            promises, withdrawn=promises.proposed - self._proposing,
+        )  # fmt: skip
+
+    def answer(self, founding: Founding | None) -> NodeReport:
+        """Promise to a founding if the rules allow it. Returns this node's report, which lists its promises."""
+        if founding is not None and founding not in self._promises.given:
+            self._release({founding.proposer: founding.number - 1})
+            if may_promise(self.report(), founding):
+                self._store(given=[*self._promises.given, founding])
+        return self.report()
+
+    def _store(self, **changes: Any) -> None:
+        promises = replace(self._promises, **changes)
+        if promises != self._promises:
+            self._save(promises)
+            self._promises = promises
+
+    def _release(self, withdrawn: Mapping[str, int]) -> None:
+        """Drop the promises to withdrawn foundings. `withdrawn` maps node ids to `NodeReport.withdrawn`."""
+        self._store(given=outstanding(self._promises.given, withdrawn))
+
+    # -- asking -------------------------------------------------------------------------------------------------------
+
+    def round(self, listed: list[str], lookup_error: str) -> Round:
+        """Make one attempt to become a member. `listed` is what `discover=` stands for at the moment, and
+        `lookup_error` says why that may be incomplete. A round must end before the next one begins."""
+        self._listed, self._lookup_error = listed, lookup_error
+        answers = yield from self._survey()
+        reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
+        withdrawn = {report.node_id: report.withdrawn for report in reports if not report.cluster_id}
+        self._release(withdrawn)
+        self._note_clusters(answers)
+        self.in_conflict = len(set(self._clusters.values())) > 1
+        if self.in_conflict:
+            self.waiting_for = f"an operator, because {two_clusters(self._clusters)}. This node joins neither"
+        elif (founded := self._founded(reports)) is not None:
+            self._enter(self._as_founder(founded))
+        elif members := [a for a, answer in answers.items() if isinstance(answer, NodeReport) and answer.cluster_id]:
+            yield from self._join(members)
+        elif (obstacle := obstacle_to_founding(answers)) is not None:
+            self.waiting_for = obstacle
+        else:
+            yield from self._propose(list(answers), {report.node_id: report for report in reports}, withdrawn)
+
+    def _survey(self) -> Generator[Ask, Answers, dict[str, NodeReport | str]]:
+        """Ask every address that this node knows, and every address that the nodes there know (rule 1)."""
+        answers: dict[str, NodeReport | str] = {self._address: self.report()}
+        while unasked := sorted(addresses_known_to(answers.values()) - answers.keys()):
+            if len(answers) + len(unasked) > ADDRESSES_MAX:
+                answers[unasked[0]] = f"not asked, because the nodes know more than {ADDRESSES_MAX} addresses"
+                break
+            answers |= yield Ask(unasked)
+        return answers
+
+    def _note_clusters(self, answers: Answers) -> None:
+        """Update which cluster is at which address. A member that is silent for now still counts (rule 7)."""
+        found = {
+            address: answer.cluster_id if isinstance(answer, NodeReport) else self._clusters.get(address, "")
+            for address, answer in answers.items()
+        }
+        self._clusters = {address: cluster_id for address, cluster_id in found.items() if cluster_id}
+
+    def _founded(self, reports: list[NodeReport]) -> Founding | None:
+        """Return the founding that names this node as a founder and has succeeded, if there is one (rule 4)."""
+        given = self._promises.given
+        for position, founding in enumerate(given):
+            is_founder = founding.founders.get(self._address) == self._node_id
+            if is_founder and any(proves_success(report, founding, given[position + 1 :]) for report in reports):
+                return founding
+        return None
+
+    def _as_founder(self, founding: Founding) -> InitialState:
+        voters = sorted(founding.founders)
+        autopilot = AutopilotState(len(voters), dict.fromkeys(voters, len(voters)))
+        members = Members(0, voters, [], dict(founding.founders), autopilot=autopilot)
+        return InitialState(founding.cluster_id, self._node_id, members)
+
+    def _join(self, members: list[str]) -> Round:
+        """Ask one member to admit this node. The members take turns, because one of them may be cut off."""
+        member = members[self._joins % len(members)]
+        self._store(joining=self._clusters[member])  # rule 6
+        waiting_for = f"the cluster of {member} to admit this node"
+        if not self._joins:
+            self.waiting_for = waiting_for
+        self._joins += 1
+        admitted = yield Join(member, self._clusters[member])
+        if isinstance(admitted, InitialState):
+            self._enter(admitted)
+        else:
+            self.waiting_for = f"{waiting_for}: {admitted}"
+
+    def _propose(self, addresses: list[str], nodes: dict[str, NodeReport], withdrawn: dict[str, int]) -> Round:
+        """Try to found a cluster with these nodes, which are keyed by id."""
+        if not self._voter:
+            self.waiting_for = "the nodes that may vote to found the cluster"
+            return
+        others = sorted((each.address, each.node_id) for each in nodes.values() if each.voter)
+        others.remove((self._address, self._node_id))
+        founders = dict([(self._address, self._node_id), *others][: wanted_voters(nodes.values())])
+        number = self._promises.proposed + 1
+        founding = Founding(self._new_cluster_id(), self._node_id, number, addresses, sorted(nodes), founders)
+        for report in nodes.values():
+            for other in outstanding(report.promises.given, withdrawn):
+                if not supersedes(founding, other):
+                    self.waiting_for = _unfinished(other, report, nodes)
+                    return
+        self._store(proposed=number)  # rule 3
+        self._proposing = True
+        try:
+            for node_id in founding.nodes:
+                address = nodes[node_id].address
+                answer = (
+                    self.answer(founding) if node_id == self._node_id else (yield Ask([address], founding))[address]
+                )
+                if not has_promised(answer, node_id, founding):
+                    self.waiting_for = f"{address} to agree to found the cluster"
+                    break
+            else:
+                self._enter(self._as_founder(founding))
+        finally:
+            self._proposing = False
+
+
+def addresses_known_to(answers: Iterable[NodeReport | str]) -> set[str]:
+    """Return the addresses that the nodes without a cluster know, including their own."""
+    empty = [answer for answer in answers if isinstance(answer, NodeReport) and not answer.cluster_id]
+    return {address for report in empty for address in (report.address, *report.known)}
+
+
+def wanted_voters(reports: Iterable[NodeReport]) -> int:
+    """Return how many founders these nodes need. If they disagree, the highest number counts."""
+    return max(report.voter_count for report in reports)
+
+
+def obstacle_to_founding(answers: Answers) -> str | None:
+    """Return what a founding has to wait for (rules 1 and 6), or None. No answer may be from a member."""
+    reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
+    if silent := [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]:
+        return f"an answer from {_listing(silent)}: a cluster is founded only when every address has answered"
+    for report in reports:
+        if report.lookup_error:
+            return f"discover= on {report.address}: {report.lookup_error}"
+        if report.promises.joining:
+            return (
+                f"a member of the cluster that {report.address} has begun to join. If that cluster is gone for good, "
+                f"empty the directory of {report.address}"
+            )
+        there = answers[report.address]
+        if isinstance(there, NodeReport) and there.node_id != report.node_id:
+            return f"an operator, because two nodes go by the address {report.address}: give each its own address="
+    voters, wanted = {report.node_id: report.address for report in reports if report.voter}, wanted_voters(reports)
+    if len(voters) < wanted:
+        found = _listing(sorted(voters.values())) or "none"
+        return f"more nodes: voter_count={wanted} needs {wanted} that may vote, and discover= has found {found}"
+    return None
+
+
+def outstanding(given: list[Founding], withdrawn: Mapping[str, int]) -> list[Founding]:
+    """Return the foundings that are not known to be withdrawn (rule 3)."""
+    return [founding for founding in given if founding.number > withdrawn.get(founding.proposer, 0)]
+
+
+def may_promise(report: NodeReport, founding: Founding) -> bool:
+    """Whether the node with this report may promise to a founding (rules 1, 2 and 6). Its list of addresses may have
+    changed since the proposer asked."""
+    return (
+        report.node_id in founding.nodes
+        and founding.proposer in founding.founders.values()
+        and not report.promises.joining
+        and not report.lookup_error
+        and set(report.known) <= set(founding.addresses)
+        and all(supersedes(founding, other) for other in report.promises.given)
+    )
+
+
+def has_promised(answer: NodeReport | str, node_id: str, founding: Founding) -> bool:
+    """Whether this answer is the promise of the node with this id."""
+    return isinstance(answer, NodeReport) and answer.node_id == node_id and founding in answer.promises.given
+
+
+def supersedes(new: Founding, old: Founding) -> bool:
+    """Whether a node may promise to `new` although `old` was not withdrawn (rule 5). The addresses of the founders of
+    `old` have answered, because they are in `NodeReport.known`."""
+    gone = set(old.founders.values()) - set(new.nodes)
+    return old.proposer in gone and 2 * len(gone) <= len(old.founders)
+
+
+def proves_success(report: NodeReport, founding: Founding, later: list[Founding]) -> bool:
+    """Whether a report shows that `founding` has succeeded, and that the `later` ones, which would supersede it, never
+    will (rule 5). That is so if one of their nodes has become a member instead."""
+    if report.cluster_id == founding.cluster_id:
+        return all(report.node_id in other.nodes for other in later)
+    return report.promises.joining == founding.cluster_id and not later
+
+
+def two_clusters(clusters: Mapping[str, str]) -> str:
+    """Return the text for several clusters. `clusters` maps addresses to cluster ids."""
+    each = [
+        f"{cluster_id} at {_listing(sorted(address for address in clusters if clusters[address] == cluster_id))}"
+        for cluster_id in sorted(set(clusters.values()))
+    ]
+    return (
+        f"discover= finds different clusters, which share no data: {'; '.join(each)}. Decide which one to keep, export "
+        "what you need from the other, then stop its nodes and empty their directories"
+    )
+
+
+def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, NodeReport]) -> str:
+    proposer = next(address for address, node_id in founding.founders.items() if node_id == founding.proposer)
+    if founding.proposer in nodes:
+        return f"{proposer} to finish founding the cluster"
+    return (
+        f"the node that began to found a cluster at {proposer}, where another node answers now. If its disk is lost "
+        f"for good, empty the directory of {promiser.address}"
+    )
+
+
+def _listing(items: list[str]) -> str:
+    more = f" and {len(items) - NAMED_MAX} more" if len(items) > NAMED_MAX else ""
+    return ", ".join(items[:NAMED_MAX]) + more

@@ -1,0 +1,203 @@
+"""The thread of a node with `discover=`: looks up the addresses, and asks the nodes there.
+
+Until the node is a member, this thread does the networking for `raft.founding`. Afterwards, it looks for other
+clusters, and for members of its own cluster that the node doesn't know.
+
+Rules:
+
+1. Only the node's thread runs the `Newcomer`, so a promise never overlaps with becoming a member.
+2. Addresses are asked in parallel, and each call has a deadline. A lookup that hangs is reported, and is not repeated
+   until it has returned.
+3. A node may call itself by another name than the address at which it was found. With TLS, its certificate must be for
+   the address that it claims, as on any incoming connection.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from replidict.client import Client, Joiner
+from replidict.errors import ClosedError, ReplidictError, printable
+from replidict.logging_thread import Logger, LogThrottle
+from replidict.node.raft_node import RaftNode
+from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest
+from replidict.protocol.discovery_messages import Founding, NodeReport
+from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
+from replidict.security import Security
+from replidict.server.discover_source import Source, resolve
+from replidict.storage.directory import InitialState
+from replidict.threads import OWN_THREADS, CallInThread, Latch, OwnThread, clock
+from replidict.transport.dialing import MISSED_AFTER
+from replidict.transport.timeouts import Timeouts
+
+logger = Logger(__name__)
+
+BACKOFF = 0.1, 1.0  # the initial and the maximum pause between the rounds of a newcomer, in seconds
+MEMBER_INTERVAL = 5.0  # the pause between the rounds of a member, in seconds
+LOOKUP_TIMEOUT = 5.0  # after this many seconds, a round goes on without the lookup
+STOP_POLL = 0.05  # how often a wait checks whether the node has stopped, in seconds
+REPEAT_AFTER = 60.0  # how often an unchanged reason for waiting is logged, in seconds
+LINES = 10  # the maximum number of log lines per minute for each level
+REASON_MAX = 600  # the maximum length of a reason that another node gives, in characters
+
+Returned = TypeVar("Returned")
+
+
+class Discovery(OwnThread):
+    """The thread that asks the addresses of `discover=` for as long as the node runs."""
+
+    def __init__(self, node: RaftNode, security: Security, source: Source, voter: bool, voter_count: int) -> None:
+        super().__init__(self._repeat, f"{OWN_THREADS}discovery")
+        self._node, self._security, self._source = node, security, source
+        self._voter, self._voter_count = voter, voter_count
+        self._address = node.engine.address
+        self._timeout = Timeouts.of(node.engine.state.options).handshake
+        self._stopping = Latch()
+        self._lookup: CallInThread[tuple[list[str], str]] | None = None
+        self._log_throttle = LogThrottle(self._address)
+        self._logged, self._logged_at = (0, ""), 0.0
+
+    def stop(self) -> None:
+        """Tell the thread to exit."""
+        self._stopping.set()
+
+    def _repeat(self) -> None:
+        began, (pause, longest) = clock(), BACKOFF
+        while True:
+            try:
+                if (newcomer := self._node.newcomer) is None:
+                    self._look_around()
+                    pause = MEMBER_INTERVAL
+                else:
+                    self._try_to_enter(newcomer)
+                    self._log_wait(newcomer, clock() - began)
+                    pause = min(1.2 * pause, longest)
+            except Exception as error:  # noqa: BLE001 -- the node would wait for ever without this thread
+                if not self._stopping.is_set and self._node.failure is None:
+                    self._log_throttle.log("error", clock(), f"discover= has failed, and is tried again: {error!r}")
+                pause = longest
+            self._log_throttle.tick(clock())
+            if self._stopping.wait(pause):
+                break
+        if self._lookup is not None:
+            self._lookup.join(STOP_POLL)  # the program's function may never return
+
+    def _resolve(self) -> tuple[list[str], str]:
+        """Return the result of `resolve`, without waiting longer than `LOOKUP_TIMEOUT` (rule 2)."""
+        if self._lookup is None:
+            self._lookup = CallInThread(partial(resolve, self._source, self._address), f"{OWN_THREADS}discover")
+        deadline = clock() + LOOKUP_TIMEOUT
+        while not self._lookup.wait(STOP_POLL):
+            self._check_running()
+            if clock() >= deadline:
+                return [], f"its lookup has not returned within {LOOKUP_TIMEOUT:g} s"
+        lookup, self._lookup = self._lookup, None
+        lookup.join(STOP_POLL)
+        return lookup.result()
+
+    def _check_running(self) -> None:
+        if self._stopping.is_set:
+            raise ClosedError("this node has stopped")
+
+    def _ask_all(self, addresses: list[str], ask: Callable[[Client], Returned]) -> dict[str, Returned | str]:
+        """Connect to these addresses in parallel, and call `ask` for each. Returns its results, or the errors."""
+
+        def ask_one(address: str) -> Returned | str:
+            try:
+                with Client(address, security=self._security, timeout=self._timeout, any_name=True) as client:
+                    return ask(client)
+            except (ReplidictError, ValueError) as error:
+                return printable(str(error).removeprefix(f"no connection to {address}: "), REASON_MAX)
+
+        self._check_running()
+        calls = {each: CallInThread(partial(ask_one, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
+        answers = {address: call.result() for address, call in calls.items()}
+        for call in calls.values():
+            call.join(STOP_POLL)
+        return answers
+
+    # -- before the node is a member ----------------------------------------------------------------------------------
+
+    def _try_to_enter(self, newcomer: Newcomer) -> None:
+        """Run one round of the newcomer (rule 1)."""
+        steps = newcomer.round(*self._resolve())
+        result: object = None
+
+        def advance(result: object) -> Ask | Join | None:
+            with suppress(StopIteration):
+                return steps.send(result)
+            return None
+
+        try:
+            while (step := self._node.call_and_wait(partial(advance, result))) is not None:
+                if isinstance(step, Ask):
+                    result = self._ask_all(step.addresses, partial(self._report_of, step.founding))
+                else:
+                    result = self._ask_all([step.address], partial(self._join, step))[step.address]
+        except BaseException:
+            self._node.call(steps.close)  # withdraws a proposal
+            raise
+
+    def _report_of(self, founding: Founding | None, client: Client) -> NodeReport:
+        if client.cluster_id:  # the handshake says enough, and a member may have a release without `DiscoverRequest`
+            return NodeReport(client.node_id, client.node_address, client.cluster_id)
+        return client.request(partial(DiscoverRequest, founding=founding), DiscoverAnswer).report
+
+    def _join(self, step: Join, client: Client) -> InitialState:
+        if client.cluster_id != step.cluster_id:
+            raise ReplidictError("another node has taken its address")
+        joiner = Joiner(self._address, step.address, self._voter, self._security, self._timeout, self._voter_count)
+        return joiner.ask(client, self._node.store.identity.node_id, self._timeout)
+
+    def _log_wait(self, newcomer: Newcomer, seconds: float) -> None:
+        """Log what the node is waiting for. A short wait is normal, because the nodes don't start at the same time."""
+        if self._node.newcomer is None:
+            return
+        level = logging.ERROR if newcomer.in_conflict else logging.INFO if seconds < MISSED_AFTER else logging.WARNING
+        line, now = (level, f"is not a member yet, and is waiting for {newcomer.waiting_for}"), clock()
+        if line != self._logged or now >= self._logged_at + REPEAT_AFTER:
+            self._logged, self._logged_at = line, now
+            self._log_throttle.log("its wait", now, line[1], level, LINES)
+
+    # -- as a member --------------------------------------------------------------------------------------------------
+
+    def _look_around(self) -> None:
+        """Ask the addresses to which this member has no connection, and log an error if they have another cluster."""
+        addresses, problem = self._resolve()
+        if problem:
+            self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
+        connected, own = self._node.status().connected, self._node.store.identity.cluster_id
+        answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
+        others = {
+            address: answer.cluster_id
+            for address, answer in answers.items()
+            if isinstance(answer, NodeReport) and answer.cluster_id not in ("", own)
+        }
+        if others:
+            self._log_throttle.log("clusters", clock(), two_clusters({self._address: own, **others}), logging.ERROR)
+
+    def _greet(self, client: Client) -> NodeReport:
+        """Let a node of another cluster know of this one. From a node of this cluster, learn the current members: all
+        that this node knows may have been replaced."""
+        engine, own = self._node.engine, self._node.store.identity.cluster_id
+        is_needed = engine.state.leader is None if client.cluster_id == own else bool(client.cluster_id)
+        if is_needed and client.level >= DiscoverRequest.since:
+            answer = client.request(partial(DiscoverRequest, cluster_id=own, address=self._address), DiscoverAnswer)
+            if answer.members is not None and answer.report.cluster_id == own:
+                self._node.call_and_wait(partial(engine.on_non_member, answer.members))
+        return NodeReport(client.node_id, client.node_address, client.cluster_id)
+
+
+def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
+    """Answer the request of another node's `Discovery`. Only the node's thread may call this."""
+    if node.newcomer is not None:
+        return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
+    me = node.store.identity
+    if request.cluster_id not in ("", me.cluster_id):
+        clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
+        node.engine.state.warn("clusters", two_clusters(clusters), logging.ERROR)
+    return DiscoverAnswer(request.id, NodeReport(me.node_id, me.address, me.cluster_id), node.engine.members_are())

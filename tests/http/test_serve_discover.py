@@ -1,0 +1,53 @@
+"""`replidict serve --discover`, in real processes that are killed."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import sys
+
+import pytest
+
+from tests.support.clusters import wait_until
+from tests.support.serving import Serve, all_closed, code, curl, is_ready, ports, run, status
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
+    port, *http = ports(4)
+    addresses = [f"127.0.0.{number}:{port}" for number in (2, 3, 4)]
+    urls = [f"http://localhost:{each}" for each in http]
+    variables = {"REPLIDICT_DISCOVER": ",".join(addresses), "REPLIDICT_VOTER_COUNT": "3"}
+    first, second, third = nodes = [
+        Serve(tmp_path, f"n{n}", "--addr", addresses[n], "--http", f":{http[n]}", environment=variables)
+        for n in range(3)
+    ]
+    with all_closed(nodes):
+        first.start()
+        second.start()
+        wait_until(lambda: addresses[2] in curl(f"{urls[0]}/readyz"), "it says for whom it waits")
+        assert (code(f"{urls[0]}/healthz"), code(f"{urls[0]}/readyz")) == (200, 503)
+        assert addresses[2] in json.loads(curl(f"{urls[0]}/healthz"))["waiting_for"]
+        assert addresses[2] in run("status", "--node", addresses[0]).stdout
+        third.start()
+        first.end(signal.SIGKILL)  # at about the moment of the founding
+        first.start()
+        for url in urls:
+            is_ready(url)
+        assert code("-X", "PUT", "-d", "kept", f"{urls[0]}/kv/key") < 300
+        lost = status(urls[1])["node_id"]
+        second.end(signal.SIGKILL)
+        shutil.rmtree(tmp_path / "n1.replidict")
+        second.start()
+        is_ready(urls[1])
+        assert "kept" in curl(f"{urls[1]}/kv/key")
+        assert status(urls[1])["node_id"] != lost
+        assert len({status(url)["cluster_id"] for url in urls}) == 1
+
+
+@pytest.mark.parametrize("other", ["--bootstrap", "--peer=localhost:2", "--join=localhost:2"])
+def test_discover_excludes_the_other_ways_to_enter(tmp_path, other):
+    done = run("serve", "--addr=localhost:1", "--http=:1", "--discover=localhost:2", other, cwd=tmp_path)
+    assert done.returncode == 2 and "leave out --bootstrap, --peer and --join" in done.stderr

@@ -1,0 +1,79 @@
+"""The rules of founding that no seed of the simulator can tell from bad luck."""
+
+from __future__ import annotations
+
+from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
+from replidict.raft.founding import Ask, Newcomer
+from replidict.storage.schema import Identity
+
+FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", "b:1": "b"})
+
+
+def newcomer(entered=None, voter_count=2):
+    return Newcomer(
+        Identity("", "a", "a:1"), Promises(), voter=True, voter_count=voter_count, save=lambda promises: None,
+        enter=(entered if entered is not None else []).append, new_cluster_id=lambda: "new",
+    )  # fmt: skip
+
+
+def run(node, listed, answers, lookup_error=""):
+    """Run a round in which the other nodes always give these answers. Returns its steps."""
+    steps, taken, result = node.round(listed, lookup_error), [], None
+    while True:
+        try:
+            taken.append(step := steps.send(result))
+        except StopIteration:
+            return taken
+        result = {each: answers.get(each, "refused") for each in step.addresses} if isinstance(step, Ask) else "no"
+
+
+def test_a_node_promises_only_if_all_addresses_that_it_knows_now_have_answered():
+    node = newcomer()
+    assert node.answer(FOUNDING).promises.given == []  # before its first lookup
+    run(node, ["b:1", "c:1"], {})
+    assert node.answer(FOUNDING).promises.given == []
+    run(node, ["b:1"], {})
+    assert node.answer(FOUNDING).promises.given == [FOUNDING]
+
+
+def test_a_late_report_of_the_proposer_does_not_withdraw_a_newer_proposal():
+    node = newcomer()
+    run(node, ["b:1"], {})
+    node.answer(FOUNDING)
+    run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", withdrawn=1)})
+    assert (node.report().promises.given, node.waiting_for) == ([FOUNDING], "b:1 to finish founding the cluster")
+
+
+def test_founders_are_named_by_id_and_a_node_on_a_new_disk_has_to_join():
+    entered, member = [], {"b:1": NodeReport("b", "b:1", "cluster")}
+    founder, wiped = newcomer(entered), newcomer(entered)
+    run(founder, ["b:1"], {})
+    founder.answer(FOUNDING)
+    assert run(wiped, ["b:1"], member)[-1] == ("b:1", "cluster") and not entered
+    run(founder, ["b:1"], member)
+    assert [(each.cluster_id, each.members.node_ids) for each in entered] == [("cluster", FOUNDING.founders)]
+
+
+def test_a_second_cluster_still_counts_while_it_is_listed_but_silent():
+    node, first = newcomer(), {"b:1": NodeReport("b", "b:1", "one")}
+    run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
+    assert len(run(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict
+    assert run(node, ["b:1"], first)[-1] == ("b:1", "one")
+
+
+def test_two_nodes_with_one_address_found_nothing():
+    node = newcomer()
+    run(node, ["b:1"], {"b:1": NodeReport("b", "a:1", "")})
+    assert "two nodes go by the address a:1" in node.waiting_for
+
+
+def test_the_highest_voter_count_decides():
+    node = newcomer()
+    run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", voter_count=3)})
+    assert "voter_count=3 needs 3" in node.waiting_for
+
+
+def test_too_many_addresses_are_not_asked():
+    node, known = newcomer(), [f"c:{port}" for port in range(1, ADDRESSES_MAX)]
+    assert run(node, ["b:1"], {"b:1": NodeReport("b", "b:1", "", known)}) == [Ask(["b:1"])]
+    assert "more than 256 addresses" in node.waiting_for

@@ -1,0 +1,300 @@
+"""`discover=` with real nodes on loopback: they found one cluster, join it, and say what they are waiting for."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+from contextlib import ExitStack
+from itertools import count
+
+import pytest
+
+import replidict.aio
+from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict
+from replidict.contrib.opened import argument_of
+from replidict.server import discover_source, discovery
+from replidict.transport import sockets
+from tests.compat import old_release
+from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
+from tests.support.processes import Process
+from tests.support.wire import SECRET
+
+needs_unix = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Opens a node, in a directory that is named after its address unless `name` is given."""
+    with ExitStack() as opened:
+
+        def start(address, discover, name=None, **arguments):
+            if not {"secret", "tls"} & arguments.keys():
+                arguments |= credentials()
+            path = tmp_path / (name or address.replace(":", "-"))
+            d = ReplicatedDict(path, address=address, discover=discover, **{"timeout": 60, **arguments})
+            return opened.enter_context(d)
+
+        yield start
+
+
+@pytest.fixture
+def names(monkeypatch):
+    """Maps host names that end in `.test` to IP addresses."""
+    known, resolve = {}, sockets.resolve
+
+    def resolve_test_names(host, port, flags=0):
+        if flags or not host.endswith(".test"):
+            return resolve(host, port, flags)
+        if host not in known:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [target for ip in known[host] for target in resolve(ip, port)]
+
+    monkeypatch.setattr(sockets, "resolve", resolve_test_names)
+    return known
+
+
+def waits_for(d, *words):
+    wait_until(lambda: all(each in (d.status().waiting_for or "") for each in words), f"it waits for {words}")
+    assert d.status().cluster_id == ""
+
+
+def one_cluster(nodes):
+    """Wait until all nodes can write, and check that they are in the same cluster."""
+    for number, d in enumerate(nodes):
+        d[f"from {number}"] = number
+    for d in nodes:
+        assert [d.get(f"from {number}", linearizable=True) for number in range(len(nodes))] == list(range(len(nodes)))
+    wait_until(lambda: all(d.status().cluster_id for d in nodes), "all report their cluster")
+    assert len({d.status().cluster_id for d in nodes}) == 1
+
+
+def test_nodes_with_the_same_arguments_form_one_cluster(start):
+    addresses = free_addresses(5)
+    nodes = [start(address, addresses) for address in addresses]
+    one_cluster(nodes)
+    wait_until(lambda: len(nodes[0].members()) == 5, "all are listed")
+    assert sum(member.voter for member in nodes[0].members()) == 3
+    assert {(d.status().feature_level, d.status().waiting_for) for d in nodes} == {(4, None)}
+
+
+def test_a_cluster_that_is_founded_again_has_another_id(start):
+    [address] = free_addresses(1)
+    ids = set()
+    for name in "ab":
+        with start(address, address, name, voter_count=1) as d:
+            one_cluster([d])
+            ids.add(d.status().cluster_id)
+    assert len(ids) == 2
+
+
+def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, caplog):
+    caplog.set_level(logging.INFO, "replidict")
+    *present, absent = addresses = free_addresses(4)
+    nodes = [start(address, addresses) for address in present]
+    d = nodes[0]
+    wait_until(lambda: d.status().waiting_for.startswith(f"an answer from {absent} (Connection refused"), "it asks")
+    wait_until(lambda: f"is waiting for an answer from {absent}" in caplog.text, "it is logged")
+    assert (dict(d), d.members(), d.status().leader, d.wait_ready(0.05)) == ({}, (), None, False)
+    with pytest.raises(NotCommitted, match=f"not a member yet.*{absent}"):
+        d.set("refused", 1, ttl=5, timeout=0.05)
+    with pytest.raises(ReadTimeout, match=absent):
+        d.get("key", linearizable=True, timeout=0.05)
+    early = threading.Thread(target=d.queue("jobs/").put, args=["early"])
+    early.start()
+    one_cluster([*nodes, start(absent, addresses)])
+    early.join()
+    assert len(d.queue("jobs/")) == 1 and "refused" not in d
+
+
+def test_a_node_with_another_secret_has_not_answered(start):
+    first, second = addresses = free_addresses(2)
+    start(second, addresses, secret="another secret", voter_count=1)
+    waits_for(start(first, addresses, secret=SECRET, voter_count=1), second, "different secrets")
+
+
+def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start):
+    addresses = free_addresses(3)
+    listed = [*addresses, *(each.replace("127.0.0.1", "localhost") for each in addresses)]
+    nodes = [start(address, listed, voter=address != addresses[0]) for address in addresses]
+    for d in nodes:
+        waits_for(d, "voter_count=3 needs 3", ", ".join(sorted(addresses[1:])))
+    one_cluster([*nodes, start(*free_addresses(1), listed)])
+    assert [member.address for member in nodes[0].members() if not member.voter] == [addresses[0]]
+
+
+@needs_linux
+def test_a_name_stands_for_all_its_addresses_and_members_keep_their_own_names(start, names, certificates):
+    """The certificates are for the members' names, not for the IP addresses at which they are found."""
+    port = free_addresses(1)[0].rpartition(":")[2]
+    names |= {f"n{number}.test": [f"127.0.0.{number}"] for number in (2, 3, 4)}
+    hosts = sorted(names)
+    nodes = [start(f"{host}:{port}", f"all.test:{port}", tls=certificates.issue(host, host)) for host in hosts]
+    waits_for(nodes[0], "'all.test' can't be resolved")
+    names["all.test"] = [ip for host in hosts for ip in names[host]]
+    one_cluster(nodes)
+    assert [member.address for member in nodes[0].members()] == [f"{host}:{port}" for host in hosts]
+
+
+def test_a_certificate_must_be_for_the_address_that_its_node_claims(start, certificates):
+    first, second = addresses = free_addresses(2)
+    start(second, addresses, tls=certificates.issue("elsewhere", "elsewhere.test"))
+    waits_for(start(first, addresses, tls=certificates.good), second, "certificate")
+
+
+@pytest.mark.parametrize("share", [False, pytest.param(True, marks=needs_unix)])
+def test_a_function_is_called_in_the_program_until_it_answers(start, share):
+    addresses = free_addresses(2)
+    answer = [lambda: 1 / 0]
+    nodes = [start(address, lambda: answer[0](), share=share, voter_count=2) for address in addresses]
+    waits_for(nodes[0], "ZeroDivisionError")
+    answer[0] = lambda: None
+    waits_for(nodes[0], "None is not 'host:port' or a list")
+    with pytest.raises(NotCommitted, match="is not a member yet"):
+        nodes[0].set("key", 1, timeout=0.05)
+    answer[0] = lambda: addresses
+    one_cluster(nodes)
+
+
+def test_a_function_that_hangs_is_reported_and_does_not_block_close(start, monkeypatch):
+    monkeypatch.setattr(discovery, "LOOKUP_TIMEOUT", 0.05)
+    released, calls = threading.Event(), count()
+    try:
+        with start(*free_addresses(1), lambda: (next(calls), released.wait()), voter_count=1) as d:
+            waits_for(d, "has not returned within")
+    finally:
+        released.set()
+    assert next(calls) == 1
+
+
+@needs_unix
+def test_a_program_that_attached_before_the_founding_survives_its_node_process(start):
+    first, second = addresses = free_addresses(2)
+    d = start(first, lambda: addresses, share=True, voter_count=2)
+    waits_for(d, second)
+    one_cluster([d, start(second, addresses, voter_count=2)])
+    os.kill(d._host._node_pid, signal.SIGKILL)
+    d["after"] = 1
+    assert d["from 1"] == 1
+
+
+def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_path):
+    first, second = addresses = free_addresses(2)
+    with start(first, addresses, "node") as d:
+        node_id = d.status().node_id
+    for arguments in ({}, {"peers": [second]}, {"join": second}):
+        with pytest.raises(ValueError, match="give discover= again"):
+            ReplicatedDict(tmp_path / "node", address=first, **arguments)
+    assert start(first, addresses, "node").status().node_id == node_id
+
+
+def test_a_node_whose_join_was_interrupted_never_founds(start, tmp_path):
+    own, member = free_addresses(2)
+    with pytest.raises(NotCommitted):
+        ReplicatedDict(tmp_path / "node", address=own, join=member, timeout=0.05)
+    waits_for(start(own, own, "node", voter_count=1), "has begun to join")
+
+
+def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplog, monkeypatch):
+    monkeypatch.setattr(discovery, "MEMBER_INTERVAL", 0.1)
+    first, second, third = free_addresses(3)
+    listed = [first]
+    nodes = [start(first, lambda: listed, voter_count=1), start(second, second, voter_count=1)]
+    for number, d in enumerate(nodes):
+        d["key"] = number
+    listed.append(second)  # only one of them lists the other
+
+    def complaining():
+        errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
+        return {text.partition(": ")[0] for text in errors if "finds different clusters" in text}
+
+    waits_for(start(third, listed, voter_count=1), first, second, "joins neither")
+    wait_until(lambda: complaining() == {first, second, third}, "all log an error")
+    assert [(d["key"], len(d.members())) for d in nodes] == [(0, 1), (1, 1)]
+
+
+def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
+    first, second = addresses = free_addresses(2)
+    d = start(first, first, voter_count=1, options=STEADY)
+    one_cluster([d])
+    one_cluster([d, other := start(second, addresses, voter_count=1)])
+    d.remove_peer(second)
+    wait_until(lambda: other.status().role == "removed", "it has stopped")
+    other.close()
+    with pytest.raises(RemovedError):
+        start(second, addresses, voter_count=1)
+    one_cluster([d, start(second, addresses, "emptied", voter_count=1)])
+
+
+@pytest.mark.slow
+def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
+    old, new = addresses = free_addresses(2)
+    if credentials():
+        pytest.skip("the process of the old release has no credentials")
+    member = Process(tmp_path / "old", old)
+    member.tree = old_release.sources("0.3.0")
+    try:
+        member.start().do("set", "key", "old")
+        d = start(new, addresses)
+        assert d.get("key", linearizable=True) == "old"
+        assert d.status().feature_level == 3
+    finally:
+        member.kill()
+
+
+def test_asyncio_and_uris_take_the_same_arguments(tmp_path):
+    [address] = free_addresses(1)
+    arguments = {name: argument_of(name, text) for name, text in [("discover", f"{address},"), ("voter_count", "1")]}
+
+    async def main():
+        async with replidict.aio.open(tmp_path, address=address, timeout=60, **arguments) as a:
+            await a.set("key", 1)
+            return a.status().voter_count
+
+    assert asyncio.run(main()) == 1
+
+
+A, B = "127.0.0.1:7001", "127.0.0.1:7002"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"discover": B, "peers": [B]}, "leave out peers= and join="),
+        ({"discover": B, "peers": [A]}, "leave out peers= and join="),
+        ({"discover": B, "join": B}, "leave out peers= and join="),
+        ({"discover": B, "address": None}, "needs address="),
+        ({"discover": []}, "at least one address"),
+        ({"discover": ""}, "at least one address"),
+        ({"discover": "dict.internal"}, "must end in a port"),
+        ({"discover": 7000}, "is not 'host:port'"),
+        ({"discover": (f"host:{port}" for port in count(1))}, "more than 256"),
+        ({"discover": B, "voter_count": 0}, "from 1 to 256"),
+        ({"discover": B, "voter_count": True}, "from 1 to 256"),
+        ({"voter_count": 5}, "no effect without discover="),
+    ],
+)
+def test_wrong_arguments_are_refused_before_anything_is_created(tmp_path, arguments, message):
+    with pytest.raises(ValueError, match=message):
+        ReplicatedDict(tmp_path / "node", **{"address": A, **arguments})
+    assert not (tmp_path / "node").exists()
+
+
+def test_a_coroutine_function_is_refused(tmp_path):
+    async def discover():
+        return [B]
+
+    with pytest.raises(TypeError, match="coroutine function"):
+        ReplicatedDict(tmp_path, address=A, discover=discover)
+
+
+def test_one_name_that_fails_leaves_the_others_usable(names):
+    names["good.test"] = ["127.0.0.2", "127.0.0.1"]
+    found, problem = discover_source.resolve(lambda: ["good.test:7001", "bad.test:7001", "localhost:7002"], A)
+    assert found == ["127.0.0.2:7001", "localhost:7002"]
+    assert "'bad.test' can't be resolved" in problem
