@@ -158,6 +158,40 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
     assert {node.status()["feature_level"] for node in nodes} == {LEVEL}
 
 
+def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:
+    """One node gets `discover=` with its upgrade, and the others in a second restart. Then the cluster replaces its
+    killed leader with a standby, and survives another kill. Nobody runs a command, and no write is lost."""
+    addresses = own_addresses(4)
+    nodes, standby = make.cluster(addresses[:3]), make.new(None, addresses[3])
+    with Load(nodes) as load:
+        nodes[0].discover(addresses, 3, replace_after=3)
+        for node in nodes:
+            upgrade(node, kill=False)
+            node.do("set", "upgraded", node.address)
+        wait_until_raised(*nodes)
+        for node in nodes[1:]:
+            assert nodes[0].status()["voter_count"] is None
+            node.discover(addresses, 3, replace_after=3)
+            upgrade(node, kill=False)
+            node.do("set", "discovers", node.address)
+        wait_until(lambda: all(node.status()["voter_count"] == 3 for node in nodes), "the cluster has adopted it")
+        standby.discover(addresses, 3, replace_after=3)
+        start_all([standby])
+        wait_until(lambda: standby.status()["standbys"] == [standby.address], "the new node is a standby")
+
+        lost = leader(nodes)
+        lost.kill()
+        second, last = (node for node in nodes if node is not lost)
+        wait_until(lambda: last.status()["standbys"] == [lost.address], "the standby has its vote")
+        second.kill()
+        acknowledged = len(load.acknowledged)
+        wait_until(lambda: len(load.acknowledged) > acknowledged + 20, "writes go on")
+    assert load.longest_standstill < STANDSTILL
+    found = equal_copies([last, standby])
+    assert load.acknowledged.items() <= found.items()
+    assert load.incremented <= found["sum"] <= load.incremented + load.doubtful
+
+
 def test_until_the_level_is_raised_the_old_release_may_be_put_back(make: Nodes) -> None:
     """As long as the feature level has not been raised, upgraded nodes can go back to the old release and keep their
     data."""

@@ -180,7 +180,7 @@ def run_node(config: dict[str, Any]) -> None:
     try:
         opened: ReplicatedDict[Any, Any] = ReplicatedDict(
             config["path"], address=config["address"], peers=config["peers"], join=config["join"],
-            timeout=config["timeout"], options=Options(**config["options"]),
+            timeout=config["timeout"], options=Options(**config["options"]), **config.get("discovery", {}),
         )  # fmt: skip
     except (ReplidictError, ValueError) as error:
         lines.put({"failed": type(error).__name__, "message": str(error)})

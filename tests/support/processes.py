@@ -204,6 +204,11 @@ class Process:
         """Join the cluster of this member at the next start."""
         self._config |= {"join": member, "peers": []}
 
+    def discover(self, addresses: list[str], voter_count: int, **options: float) -> None:
+        """Use `discover=` and these options from the next start on."""
+        self._config["discovery"] = {"discover": addresses, "voter_count": voter_count}
+        self._config |= {"join": None, "peers": [], "options": options}
+
     def start(self, *, cut: list[str] | None = None, wait: bool = True) -> Process:
         """Start the process. `cut` has the steps for `Scissors`, from the very beginning. Raises `Refused` if the dict
         can't be opened."""

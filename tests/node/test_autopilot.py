@@ -1,0 +1,147 @@
+"""A cluster that uses `discover` looks after itself over real connections, and shows what it has done."""
+
+import json
+import shutil
+import sys
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from replidict import Options, RemovedError, ReplicatedDict
+from tests.support.clusters import credentials, free_addresses, leader_of, wait_until, wire_of
+from tests.support.command import inspect, out
+
+pytestmark = pytest.mark.slow
+
+
+class Machines:
+    """The nodes of a test, by address. All are opened with the same arguments."""
+
+    def __init__(self, root, stack):
+        self._root, self._stack = root, stack
+        self.addresses, self.nodes = [], {}
+
+    def path(self, address):
+        return self._root / address.rpartition(":")[2]
+
+    def open(self, address):
+        options = Options(replace_after=3, forget_after=4, durability="process")
+        d = ReplicatedDict(
+            self.path(address), address=address, discover=lambda: list(self.addresses), voter_count=3,
+            options=options, timeout=60, **credentials(),
+        )  # fmt: skip
+        self.nodes[address] = self._stack.enter_context(d)
+        return d
+
+    def add(self, count):
+        new = free_addresses(count)
+        self.addresses += new
+        for d in [self.open(address) for address in new]:
+            assert d.wait_ready(60)
+        return new
+
+    def close(self, address):
+        self.nodes.pop(address).close()
+
+    def a_follower(self):
+        """Return the leader's dict, and the address of another voter."""
+        leader = leader_of(list(self.nodes.values()))
+        return leader, next(each.address for each in leader.members() if each.voter and not each.is_leader)
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with ExitStack() as stack:
+        machines = Machines(tmp_path, stack)
+        machines.add(3)
+        yield machines
+
+
+def wait_for_actions(d, address, *expected):
+    def actions():
+        return tuple(change.action for change in d.status().member_changes if change.address == address)
+
+    wait_until(lambda: actions() == expected, f"{address} is {', '.join(expected)}", 60)
+
+
+def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
+    caplog.set_level("INFO", "replidict")
+    (standby,) = machines.add(1)
+    d, lost = machines.a_follower()
+    assert [each.address for each in d.members() if each.standby] == [standby]
+    assert (d.status().voter_count, d.status().standbys) == (3, (standby,))
+    assert f"{standby}  standby" in out(d, "members") and f"standbys     {standby}" in out(d, "status")
+
+    node_id, began = machines.nodes[lost].status().node_id, time.time()
+    machines.close(lost)
+    wait_for_actions(d, lost, "demoted", "forgotten")
+    assert {each.address: each.voter for each in d.members()} == dict.fromkeys(machines.nodes, True)
+    promotion = next(each.last_change for each in d.members() if each.address == standby)
+    assert promotion.reason.startswith(f"{standby} became a voter, because {lost} had been silent for ")
+    assert began < promotion.at < time.time()
+    for change in d.status().member_changes:
+        assert change.reason in out(d, "members")
+        wait_until(lambda line=f"{standby}: {change.reason}": line in caplog.text, "other members log it, too")
+    assert json.loads(out(d, "members", "--json"))["member_changes"][-1]["action"] == "forgotten"
+
+    d["meanwhile"] = 1
+    back = machines.open(lost)
+    assert back.get("meanwhile", linearizable=True) == 1
+    assert (back.status().node_id, back.status().standbys) == (node_id, (lost,))
+    wait_for_actions(back, lost, "demoted", "forgotten", "returned")
+
+
+def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):
+    d, _ = machines.a_follower()
+    cut_off, removed = machines.add(2)
+    for address in (cut_off, removed):
+        wire_of(machines.nodes[address]).cut(machines.addresses)
+    for address in (cut_off, removed):
+        wait_for_actions(d, address, "forgotten")
+    d.remove_peer(removed)
+    for address in (cut_off, removed):
+        wire_of(machines.nodes[address]).cut([])
+
+    machines.nodes[cut_off]["back"] = 1
+    wait_until(lambda: machines.nodes[removed].status().role == "removed", "it has stopped")
+    machines.close(removed)
+    with pytest.raises(RemovedError):
+        machines.open(removed)
+    assert inspect(machines.path(removed)).exit_code == 8
+    shutil.rmtree(machines.path(removed))
+    assert machines.open(removed).get("back", linearizable=True) == 1
+
+
+def test_a_forgotten_member_returns_after_all_others_were_replaced(machines):
+    old = list(machines.addresses)
+    (away,) = machines.add(1)
+    machines.nodes[away]["k"] = 1
+    machines.close(away)
+    wait_for_actions(machines.nodes[old[0]], away, "forgotten")
+    d = machines.nodes[machines.add(3)[0]]
+    for address in old:
+        d.remove_peer(address)
+        machines.close(address)
+        machines.addresses.remove(address)
+    assert machines.open(away).increment("k") == 2
+
+
+def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines):
+    d, address = machines.a_follower()
+    d["k"] = 1
+    machines.close(address)
+    shutil.rmtree(machines.path(address))
+    assert machines.open(address).get("k", linearizable=True) == 1
+    wait_for_actions(d, address, "replaced", "promoted")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")
+def test_a_running_node_without_files_is_replaced(machines, caplog):
+    """It refuses its peers with the true reason, so they have no connection to it, however briefly."""
+    machines.add(1)
+    d, address = machines.a_follower()
+    shutil.rmtree(machines.path(address))
+    wait_for_actions(d, address, "demoted", "forgotten")
+    assert f"no connection to {address}: it refuses this node: {address} has left the cluster" in caplog.text
+    assert "is no member" not in caplog.text
