@@ -1898,7 +1898,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         The call returns once the change is committed. The member is added as a learner and becomes a voter once its log
         has caught up. A new node that is opened with `join=` adds itself to the members, so you need this method only
-        to promote a read replica, or to add a member before its node is opened.
+        to promote a read replica, or to add a member before its node is opened. In a cluster that uses `discover`, the
+        member becomes a standby instead, and gets a vote only when the cluster needs another voter.
 
         Args:
             address: "host:port" of the member.
@@ -1921,6 +1922,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         The call returns once the change is committed. If the leader is removed, it first transfers its leadership.
         A voter is removed only if a majority of the remaining voters is reachable, so remove dead voters first.
         If the cluster has lost its majority, use `replidict recover` instead.
+
+        The removed node stays out until its directory is emptied. That also holds for a member that the leader of a
+        cluster with `discover` had already forgotten.
 
         Args:
             address: "host:port" of the member.

@@ -35,7 +35,7 @@ from replidict.command.output import (
     size,
     timestamp,
 )
-from replidict.errors import ReplidictError
+from replidict.errors import ReplidictError, printable
 from replidict.machine.codec import encode, encode_key
 from replidict.protocol import client_messages as msg
 from replidict.protocol.peer_messages import NUMBER_MAX
@@ -67,6 +67,8 @@ def status(client: Client, as_json: bool) -> None:
         ("applied", f"up to log entry {found.applied_index}"),
         ("content", f"{found.keys} keys, revision {found.revision}"),
         ("others", ", ".join(connected) or None),
+        *([("voter count", found.voter_count)] if found.voter_count else []),
+        *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
         ("features", f"level {found.feature_level}"),
         ("digest", f"{found.digest} at log entry {found.digest_index}" if found.digest else None),
         *([("", f"{found.differing} other members have a different one")] if found.differing else []),
@@ -94,16 +96,18 @@ def _room(count: int) -> str:
 def members(client: Client, as_json: bool) -> None:
     """List the members and their progress.
 
-    Links that are down are listed below the table.
+    Links that are down, and the leader's automatic changes, are listed below the table.
     """
     found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
+    changes = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.member_changes
     if as_json:
-        print_json({"members": [dataclasses.asdict(member) for member in found]})
+        automatic = {"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}
+        print_json({"members": [dataclasses.asdict(member) for member in found], **automatic})
         return
     rows = [
         (
             member.address,
-            "voter" if member.voter else "learner",
+            "voter" if member.voter else "standby" if member.standby else "learner",
             "leader" if member.is_leader else "",
             member.match_index,
             None if member.last_contact is None else f"{member.last_contact:.1f} s ago",
@@ -116,6 +120,8 @@ def members(client: Client, as_json: bool) -> None:
         for other in member.disconnected:
             if member.address < other:
                 click.echo(f"no connection between {member.address} and {other}")
+    for change in changes:
+        click.echo(f"{timestamp(change.at)}  {printable(change.reason)}")
 
 
 @click.command()

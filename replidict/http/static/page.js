@@ -23,6 +23,7 @@ function render(live) {
   notice(noticeOf(live));
   figures(live);
   members(live);
+  memberChanges(live);
   charts(live);
   locks(live);
   queues(live);
@@ -55,16 +56,19 @@ function noticeOf({status, members}) {
     const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
     return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];
   }
-  if (status.leader === null && reached * 2 <= all) {
-    const others = `this node can reach ${reached - 1} of the other ${plural(all - 1, "member")}`;
-    return [`No majority: ${others}. Writes are blocked until more members return. Local reads still work.`, "bad"];
+  const learners = [...status.standbys, ...members.filter((member) => !member.voter).map((member) => member.address)];
+  const votes = (address) => !learners.includes(address);
+  const voters = [status.address, ...status.peers].filter(votes).length;
+  const running = [status.address, ...status.connected].filter(votes).length;
+  if (status.leader === null && running * 2 <= voters) {
+    const up = `${running} of the ${plural(voters, "voter")} can be reached`;
+    return [`No majority: ${up}. Writes are blocked until more voters return. Local reads still work.`, "bad"];
   }
   if (status.leader === null) {
     return ["An election is in progress. Writes are waiting for the new leader. Local reads still work.", ""];
   }
   const lost = status.peers.filter((address) => !status.connected.includes(address));
-  const voters = members.filter((member) => member.voter).length;
-  if (lost.length && voters) {
+  if (lost.length && members.length) {
     const needed = `${Math.floor(voters / 2) + 1} of the ${plural(voters, "voter")}`;
     return [`This node has no connection to ${listed.format(lost)}. Writes continue as long as ${needed} are up.`, ""];
   }
@@ -108,7 +112,8 @@ function members({status, members: known}) {
     const reached = address === here || status.connected.includes(address);
     const parts = [[address, ""]];
     if (address === here) parts.push(["this node", "tag here"]);
-    const role = leads ? ["leader", "tag leads"] : [member.voter ? "follower" : "learner", "tag"];
+    const kind = status.standbys.includes(address) ? "standby" : member.voter ? "follower" : "learner";
+    const role = leads ? ["leader", "tag leads"] : [kind, "tag"];
     const behind = leads ? 0 : member.match_index === null || !led ? null : Math.max(furthest - member.match_index, 0);
     return [
       {parts},
@@ -119,6 +124,17 @@ function members({status, members: known}) {
     ];
   });
   fillTable(byId("members"), rows);
+  setText(byId("voter-count"), status.voter_count ? `the leader keeps ${plural(status.voter_count, "voter")}` : "");
+}
+
+// Show what the leader has changed by itself, newest first.
+function memberChanges({now, status: {member_changes: changes}}) {
+  const make = () => element("li", {}, element("span"), element("span"));
+  keep(byId("changes"), [...changes].reverse(), make, (item, {at, reason}) => {
+    setText(item.children[0], reason);
+    setText(item.children[1], `${duration(Math.max(now - at, 0))} ago`);
+  });
+  show(byId("changes-card"), changes.length > 0);
 }
 
 function contact({last_contact}, led, leads, reached) {
