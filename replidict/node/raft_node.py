@@ -317,12 +317,11 @@ class RaftNode(LocalNode, EngineListener):
             why += f". The disk has failed, too ({error.__cause__}), so only reading the dict can save the data"
         super().become_read_only(why)
         logger.error("%s: %s", engine.address, why)
+        engine.transport.leave()
         self._step_read_only()
 
     def _step_read_only(self) -> None:
         engine = self.engine
-        for peer in engine.peers.values():  # in every step, because news of the members may have added one
-            engine.transport.dropNode(peer.node)
         engine.transport.tick(engine.clock())
         engine.needs_full_step = engine.needs_replication = engine.needs_step = False
         self._timers_due = engine.clock() + LONGEST_PAUSE

@@ -38,6 +38,9 @@ class TransportInterface(Protocol):
     def dropNode(self, node: Node) -> None:
         """Close the connection to a node, and refuse new ones."""
 
+    def leave(self) -> None:
+        """Close the connections to all nodes, and make no new ones. Clients are still served."""
+
     @property
     def due(self) -> float:
         """The time at which to call `tick` again. It may change with each event."""

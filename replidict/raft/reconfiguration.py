@@ -113,7 +113,8 @@ class LeadershipTransfer:
 # 5. The answer to a request is `done` (committed), `later` (definitely not done; retry), `lost` (may have been done),
 #    `absent` (the member to remove does not exist) or `never` (impossible). After `lost` it is safe to retry: if the
 #    change was made, the answer is `done`, or `absent` for a removal.
-# 6. In a cluster that uses `discover`, `raft.autopilot` decides which learners become voters.
+# 6. In a cluster that uses `discover`, `raft.autopilot` decides which learners become voters. While it is about to
+#    fill a vacancy, no further voter is removed, unless the removal is forced.
 
 
 logger = Logger(__name__)
@@ -285,6 +286,8 @@ class Reconfiguration:
             if (wanted := members.without(address)) != members:
                 return wanted  # it was forgotten, and now it can't come back
             return "absent", f"{address} is not a member; the members are {', '.join(sorted(members.all))}"
+        if address in members.voters and not change.force and self._awaits_promotion():
+            return "later", "the cluster has too few voters, and a standby is about to become one"
         if members.voters == {address}:
             return "never", f"{address} is the only voter: a cluster without voters could do nothing"
         if address == state.address:
@@ -299,6 +302,12 @@ class Reconfiguration:
                 "(forced, everything would stand still until they are back)"
             )
         return members.without(address)
+
+    def _awaits_promotion(self) -> bool:
+        """Whether there are fewer voters than `voter_count`, and a standby is ready to be promoted (rule 6)."""
+        members = self._state.members
+        has_vacancy = members.autopilot is not None and len(members.voters) < members.autopilot.voter_count
+        return has_vacancy and bool(self.up_to_date_standbys())
 
     def _missing(self, voters: frozenset[str]) -> list[str]:
         """Return the unreachable `voters`, or an empty list if a majority of them is reachable (rule 4)."""

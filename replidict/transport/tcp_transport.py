@@ -111,6 +111,12 @@ def refusal(engine: MemberInterface, address: str, process: Process, release: Re
     return None
 
 
+def _is_forgotten(session: WireSession) -> bool:
+    """Whether the non-member at the other end of a session is a forgotten member (see `raft.autopilot`)."""
+    state = session.farewell.autopilot if isinstance(session.farewell, MembersAre) else None
+    return state is not None and session.peer is not None and state.find_forgotten(session.peer.node_id) is not None
+
+
 class TcpTransport(Transport):
     """PySyncObj's `Transport` over TCP. The constructor starts listening, and raises `ReplidictError` if it can't."""
 
@@ -151,7 +157,7 @@ class TcpTransport(Transport):
         self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
         """Called when a connected process has authenticated. It must either serve or close the connection."""
         self.due = self._wake = float("-inf")
-        self._destroyed = False
+        self._destroyed = self._has_left = False
         self._cut = frozenset[str]()
         for node in other_nodes:
             self.addNode(node)
@@ -162,7 +168,7 @@ class TcpTransport(Transport):
     @override
     def addNode(self, node: Node) -> None:
         """Accept connections from a node, and connect to it if this side is the initiator (see `dialing`)."""
-        if not self._destroyed and node.id != self._me.address and node.id not in self._peers:
+        if not self._has_left and node.id != self._me.address and node.id not in self._peers:
             self._peers[node.id] = Pair(self._me.address, node, self._clock())
             self._tick_by(float("-inf"))
 
@@ -178,6 +184,12 @@ class TcpTransport(Transport):
     def enter(self, cluster_id: str) -> None:
         """Accept the nodes of this cluster, because this node has become a member. So far, it had no cluster."""
         self._me, self._key = replace(self._me, cluster_id=cluster_id), self._security.stretch(cluster_id)
+
+    def leave(self) -> None:
+        """Disconnect all nodes, and refuse them from now on. Clients are still served."""
+        self._has_left = True
+        for peer in list(self._peers.values()):
+            self.dropNode(peer.node)
 
     def close_peer(self, node: Node) -> None:
         """Disconnect a node. It may connect again immediately."""
@@ -268,8 +280,7 @@ class TcpTransport(Transport):
         self._destroyed = True
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
-        for peer in list(self._peers.values()):
-            self.dropNode(peer.node)
+        self.leave()
         self._listener.close()
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
@@ -315,7 +326,8 @@ class TcpTransport(Transport):
             self.clients.come(connection, now)
             return
         if session.farewell is not None:
-            self._complain(connection, "member", session.unwelcome or "")
+            if not _is_forgotten(session):  # the leader adds such a node again, and logs that
+                self._complain(connection, "member", session.unwelcome or "")
             self._send_and_close(connection, frame(encode(session.farewell), self._tag_bytes))
             return
         assert session.peer is not None
@@ -418,7 +430,7 @@ class TcpTransport(Transport):
     def _complain(self, connection: SocketConnection, code: str, text: str) -> None:
         """Log why a connection was refused. Does nothing if it was only lost, closed or no longer needed, or if the
         engine has refused the process, which the engine logs itself."""
-        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early"):
+        if code in ("lost", "ended", "dropped", "closed", "crossed", "occupied", "duplicate", "early", "left"):
             return
         session = connection.session
         who = connection.remote
@@ -481,6 +493,8 @@ class TcpTransport(Transport):
     def _admit(self, hello: Hello) -> tuple[str, str] | None:
         """Return why an authenticated node is refused, as (code, text), or None if it is accepted."""
         address, peer = hello.address, self._peers.get(hello.address)
+        if self._has_left:
+            return "left", f"{self._me.address} has left the cluster: see its log for the reason"
         if peer is None:
             why = f"{address!r} is no member of the cluster that {self._me.address} is in: add it, or check peers="
             return "member", why
@@ -516,6 +530,9 @@ class NoTransport(Transport):
     def post(self, address: str, message: Any) -> bool:
         """Return False: there are no peers."""
         return False
+
+    def leave(self) -> None:
+        """Do nothing: there are no peers."""
 
     def probe(self, node: Node) -> None:
         """Do nothing: there are no peers."""

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,7 +17,7 @@ import pytest
 from selenium import webdriver
 from selenium.webdriver.common.by import By
 
-from replidict import ReplicatedDict
+from replidict import Options, ReplicatedDict
 from tests.support.browser import CHROMIUM, DRIVER, chromium_runs
 from tests.support.clusters import Dict, free_addresses, wait_until
 from tests.support.http import OPTIONS, serving
@@ -155,6 +155,35 @@ def test_the_page_follows_the_death_of_the_leader(tmp_path: Path, chromium: webd
             nodes[3 - leader - shown].end(signal.SIGKILL)
             browser.shows("#notice", "No majority")
             wait_until(lambda: named_leader(browser.texts("#members tbody tr")) == [], "no leader is shown", 30)
+
+
+def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webdriver.Chrome) -> None:
+    """The page shows which member is a standby, and why the votes have moved. Standbys don't make a majority."""
+    addresses = free_addresses(5)
+    same: dict[str, Any] = {"discover": addresses, "options": Options(replace_after=3, durability="process")}
+    with ExitStack() as stack:
+        nodes = {
+            address: stack.enter_context(ReplicatedDict(tmp_path / str(number), address=address, **same))
+            for number, address in enumerate(addresses)
+        }
+        wait_until(lambda: all(len(d.status().standbys) == 2 for d in nodes.values()), "all are members")
+        shown, lost, other = (each.address for each in nodes[addresses[0]].members() if each.voter)
+        with serving(nodes[shown]) as (port, _), tab(chromium) as browser:
+            chromium.get(f"http://localhost:{port}/")
+            browser.shows("#members-title", "the leader keeps 3 voters")
+            assert sum("standby" in row for row in browser.texts("#members tbody tr")) == 2
+            assert browser.text("#changes-card") == ""
+
+            nodes[lost].close()
+            browser.shows("#changes li:first-child", f"{lost} lost its vote, because it had been silent for")
+            browser.shows("#changes li:last-child", f"became a voter, because {lost} had been silent for")
+            assert any(lost in row and "standby" in row for row in browser.texts("#members tbody tr"))
+            assert browser.fits(360)
+
+            promoted = nodes[shown].status().member_changes[0].address
+            for address in (other, str(promoted)):
+                nodes[address].close()
+            browser.shows("#notice", "No majority: 1 of the 3 voters can be reached")
 
 
 def test_figures_and_charts_show_what_there_is(d: Dict, port: int, chromium: webdriver.Chrome) -> None:

@@ -90,6 +90,7 @@ def test_a_voter_is_replaced_forgotten_and_taken_back(machines, caplog):
     assert back.get("meanwhile", linearizable=True) == 1
     assert (back.status().node_id, back.status().standbys) == (node_id, (lost,))
     wait_for_actions(back, lost, "demoted", "forgotten", "returned")
+    assert f"'{lost}' is no member" not in caplog.text
 
 
 def test_a_forgotten_member_reconnects_unless_it_was_removed(machines):
@@ -144,4 +145,4 @@ def test_a_running_node_without_files_is_replaced(machines, caplog):
     shutil.rmtree(machines.path(address))
     wait_for_actions(d, address, "demoted", "forgotten")
     assert f"no connection to {address}: it refuses this node: {address} has left the cluster" in caplog.text
-    assert "is no member" not in caplog.text
+    assert f"is no member of the cluster that {address} is in" not in caplog.text

@@ -266,6 +266,18 @@ def no_standby_is_fit(cluster: Cluster) -> None:
     until(cluster, lambda: behind.address in members(cluster).voters, "the standby catches up and votes")
 
 
+def voters_are_removed_in_a_hurry(cluster: Cluster) -> None:
+    """An operator who removes one voter right after another doesn't outrun the promotion of the standbys."""
+    first, others, _ = start(cluster, standbys=2)
+    for machine in others:
+        deadline = cluster.loop.now + 5
+        while machine.address in members(cluster).all and cluster.loop.now < deadline:
+            change(first, RemoveMember(machine.address))
+            wait(cluster, 0.005)
+        expect(cluster, len(members(cluster).voters) == 2, "one voter is missing")
+    until(cluster, lambda: len(members(cluster).voters) == 3, "three vote")
+
+
 def a_minority_waits(cluster: Cluster) -> None:
     """One voter and two standbys change nothing, however long the other two voters are gone."""
     first, others, _ = start(cluster, standbys=2)

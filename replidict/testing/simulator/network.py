@@ -443,6 +443,11 @@ class SimulatedTransport(Transport):
             self._network.cut(connection)
             self._onNodeDisconnected(node)
 
+    def leave(self) -> None:
+        """Close the connections to all nodes."""
+        for node in list(self.wanted.values()):
+            self.dropNode(node)
+
     def post(self, address: str, message: Message) -> bool:
         """Send a message to a peer. Returns False if there is no connection, or if too much data is in flight."""
         connection = self._live.get(address)

@@ -91,6 +91,12 @@ def read_replicas_never_vote() -> Replacements:
     yield autopilot, "record_arguments", lambda *arguments: None
 
 
+@mutant("autopilot 3", scenario=scenarios.voters_are_removed_in_a_hurry)
+def promote_before_the_next_removal() -> Replacements:
+    """Removals in quick succession leave a single voter, although standbys are ready."""
+    yield reconfiguration.Reconfiguration, "_awaits_promotion", lambda self: False
+
+
 @mutant("autopilot", scenario=scenarios.a_minority_waits)
 def only_a_leader_repairs() -> Replacements:
     """A voter that has lost its majority makes itself the leader, to give votes to the standbys."""
