@@ -57,6 +57,11 @@ TimeLeft = Callable[[], float]
 """Returns how many seconds a call has left."""
 
 
+def _countdown(seconds: float) -> TimeLeft:
+    deadline = time.monotonic() + seconds
+    return lambda: max(0.0, round(deadline - time.monotonic(), 2))  # rounded, because errors show the timeout
+
+
 class ReplidictDCS(AbstractDCS):
     """Keeps Patroni's state in replidict. Patroni creates this object from the section `replidict:` of its
     configuration, once `install` has been called.
@@ -83,7 +88,7 @@ class ReplidictDCS(AbstractDCS):
         try:
             self._section = Section.parse(config)
             self._arguments = self._section.arguments(patronictl=self._ctl)
-            self._opened(self._retry_timeout)
+            self._opened(_countdown(self._retry_timeout))
         except (ValueError, SecurityError, StorageError) as error:
             raise PatroniFatalException(f"{SECTION}: {error}") from None
         except ReplidictError as error:
@@ -97,16 +102,15 @@ class ReplidictDCS(AbstractDCS):
         if d is not None:
             d.close()
 
-    def _opened(self, timeout: float) -> Dict:
+    def _opened(self, left: TimeLeft) -> Dict:
         """Return the dict. Open it if that has not succeeded yet, or if it has stopped since."""
         if (d := self._dict) is not None:
             return d
-        deadline = time.monotonic() + timeout
-        if not self._opening.acquire(timeout=timeout):
+        if not self._opening.acquire(timeout=left()):
             raise ReadTimeout("not connected yet: check that the members are reachable")
         try:
             if (d := self._dict) is None:
-                d = self._dict = open_dict(**self._arguments, timeout=max(0.0, deadline - time.monotonic()))
+                d = self._dict = open_dict(**self._arguments, timeout=left())
                 d.on_stop(lambda _: self.close())
                 if not self._ctl:
                     threading.Thread(target=self._wake, args=(d,), name="replidict-patroni", daemon=True).start()
@@ -117,13 +121,9 @@ class ReplidictDCS(AbstractDCS):
     def _call(self, function: Callable[[Dict, TimeLeft], T], timeout: float | None = None) -> T:
         """Call a function with the dict, and turn its errors into `DCSError`. All steps share one deadline, because a
         primary has to demote itself before its leader key expires."""
-        deadline = time.monotonic() + (self._retry_timeout if timeout is None else timeout)
-
-        def left() -> float:
-            return max(0.0, deadline - time.monotonic())
-
+        left = _countdown(self._retry_timeout if timeout is None else timeout)
         try:
-            return function(self._opened(left()), left)
+            return function(self._opened(left), left)
         except (ReplidictError, ValueError) as error:
             if not self._ctl:
                 logger.error("%s: %s", SECTION, error)  # Patroni logs only that the DCS has failed, and not why
