@@ -244,7 +244,8 @@ class Autopilot:
         self._node_id_at, self._wall_clock = node_id_at, wall_clock
         self._check_at = self._observed_at = -inf
         self._callbacks: dict[str, _Callback] = {}
-        self._logged = state.committed_members
+        self.logged = state.committed_members
+        """The last configuration whose changes were logged, or the one with which this node was opened or admitted."""
 
     def tick(self) -> None:
         """Once per heartbeat, count silence and make the next change. Does nothing without `discover`."""
@@ -340,12 +341,14 @@ class Autopilot:
     # -- logging ------------------------------------------------------------------------------------------------------
 
     def on_committed(self, members: MemberSet) -> None:
-        """Log the automatic changes that are new in a committed configuration."""
-        address, before = self._state.address, self._logged
+        """Log the automatic changes that are new in a committed configuration, including the end of all of them."""
+        address, before = self._state.address, self.logged
         if members.index <= before.index:
             return
-        self._logged = members
+        self.logged = members
         if members.autopilot is None and before.autopilot is not None:
+            for peer in self._state.peers.values():
+                peer.silence = 0.0  # it may not be counted any more
             logger.warning("%s: no member uses discover any more, so all standbys become voters", address)
         for change in members.changes:
             if change.index > before.index:

@@ -368,6 +368,7 @@ class Engine(SyncObj):
         """Begin to work with the members in the store, because this node has just founded or joined their cluster."""
         members = self.store.members
         self.state.configurations = Configurations(MemberSet.of(members.index, members))
+        self.autopilot.logged = self.state.members
         self.replicated_log.follow_configuration()
         self.needs_full_step = True
 

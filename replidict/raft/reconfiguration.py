@@ -191,7 +191,8 @@ class Reconfiguration:
         if not state.is_leader:
             return MembersReply(state.term, request_id, None)
         peers = state.peers.values()
-        progress = {peer.address: (peer.match_index, max(0.0, now - peer.heard_at)) for peer in peers}
+        # A peer may have been silent since before this node became the leader.
+        progress = {peer.address: (peer.match_index, max(peer.silence, now - peer.heard_at)) for peer in peers}
         digests = {peer.address: peer.digest for peer in peers if peer.digest is not None}
         progress[state.address] = (state.log.durable_index, 0.0)
         if digest is not None:

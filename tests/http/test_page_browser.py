@@ -177,7 +177,8 @@ def test_standbys_and_automatic_changes_are_shown(tmp_path: Path, chromium: webd
             nodes[lost].close()
             browser.shows("#changes li:first-child", f"{lost} lost its vote, because it had been silent for")
             browser.shows("#changes li:last-child", f"became a voter, because {lost} had been silent for")
-            assert any(lost in row and "standby" in row for row in browser.texts("#members tbody tr"))
+            rows = browser.texts("#members tbody tr")
+            assert any(lost in row and "standby" in row for row in rows) and not any("learner" in row for row in rows)
             assert browser.fits(360)
 
             promoted = nodes[shown].status().member_changes[0].address

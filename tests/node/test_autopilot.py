@@ -128,13 +128,17 @@ def test_a_forgotten_member_returns_after_all_others_were_replaced(machines):
     assert machines.open(away).increment("k") == 2
 
 
-def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines):
+def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines, caplog):
+    caplog.set_level("INFO", "replidict")
     d, address = machines.a_follower()
     d["k"] = 1
     machines.close(address)
     shutil.rmtree(machines.path(address))
     assert machines.open(address).get("k", linearizable=True) == 1
-    wait_for_actions(d, address, "replaced", "promoted")
+    wait_for_actions(machines.nodes[address], address, "replaced", "promoted")
+    removal = f"{address} was removed, because a node with an empty directory has taken over its address"
+    wait_until(lambda: f"{address}: {address} became a voter" in caplog.text, "the new node logs what happens now")
+    assert f"{d.status().address}: {removal}" in caplog.text and f"{address}: {removal}" not in caplog.text
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")

@@ -56,8 +56,7 @@ function noticeOf({status, members}) {
     const others = `it can't reach any of the other ${plural(all - 1, "member")}`;
     return [`This node is cut off: ${others}. Its copy may be out of date, and its writes will time out.`, "bad"];
   }
-  const learners = [...status.standbys, ...members.filter((member) => !member.voter).map((member) => member.address)];
-  const votes = (address) => !learners.includes(address);
+  const votes = (address) => kindOf(address, status, members) === "follower";
   const voters = [status.address, ...status.peers].filter(votes).length;
   const running = [status.address, ...status.connected].filter(votes).length;
   if (status.leader === null && running * 2 <= voters) {
@@ -73,6 +72,14 @@ function noticeOf({status, members}) {
     return [`This node has no connection to ${listed.format(lost)}. Writes continue as long as ${needed} are up.`, ""];
   }
   return ["", ""];
+}
+
+// Return the role that a member has unless it leads. The status is more recent than the list of members, so a standby of
+// that list that the status no longer names has become a voter.
+function kindOf(address, {standbys}, members) {
+  if (standbys.includes(address)) return "standby";
+  const member = members.find((each) => each.address === address);
+  return member && !member.voter && !member.standby ? "learner" : "follower";
 }
 
 function figures({status, disk_bytes}) {
@@ -112,8 +119,7 @@ function members({status, members: known}) {
     const reached = address === here || status.connected.includes(address);
     const parts = [[address, ""]];
     if (address === here) parts.push(["this node", "tag here"]);
-    const kind = status.standbys.includes(address) ? "standby" : member.voter ? "follower" : "learner";
-    const role = leads ? ["leader", "tag leads"] : [kind, "tag"];
+    const role = leads ? ["leader", "tag leads"] : [kindOf(address, status, known), "tag"];
     const behind = leads ? 0 : member.match_index === null || !led ? null : Math.max(furthest - member.match_index, 0);
     return [
       {parts},
