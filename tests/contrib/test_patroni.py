@@ -278,8 +278,10 @@ def test_a_member_that_starts_alone_after_a_crash_is_woken_once_the_majority_is_
 # -- the section ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("protection", ["secret", "secret_file", "tls"])
-@pytest.mark.parametrize("founding", ["peers"])
+@pytest.mark.parametrize(
+    ("protection", "founding"),
+    [("secret", "discover"), ("secret_file", "peers"), ("tls", "peers"), ("tls", "discover")],
+)
 def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certificates, protection, founding):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     tls = {name: str(getattr(certificates.good, name)) for name in ("cert", "key", "ca")}
@@ -306,6 +308,7 @@ def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certi
         (MEMBER | {"peer": []}, "unknown field `peer`. The settings are data_dir, "),
         (MEMBER | {"connect": "127.0.0.1:7000"}, "`connect` is for a client, and `data_dir` for a member"),
         (MEMBER | {"peers": None}, "needs `peers`, `discover` or `join`"),
+        (MEMBER | {"discover": "127.0.0.1:7001"}, "discover"),
         (MEMBER | {"peers": ["127.0.0.1"]}, "peers"),
         (MEMBER | {"secret": "short"}, "secret"),
         (MEMBER | {"secret": 123456789}, r"Expected `str \| null`, got `int` - at `\$.secret`"),
