@@ -65,6 +65,7 @@ nav:
   - Operate:
       - operations.md
       - The command: command.md
+      - Discovery: discovery.md
       - members.md
       - backup.md
       - security.md

@@ -27,7 +27,8 @@ services:
   node1:
     <<: *node
     command: >-
-      serve --id node1 --addr node1:9001 --data /data/node --peer node2:9001 --peer node3:9001
+      serve --id node1 --addr node1:9001 --data /data/node
+      --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment: &settings
       REPLIDICT_CA: /secrets/ca.pem
@@ -39,7 +40,8 @@ services:
   node2:
     <<: *node
     command: >-
-      serve --id node2 --addr node2:9001 --data /data/node --peer node1:9001 --peer node3:9001
+      serve --id node2 --addr node2:9001 --data /data/node
+      --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment:
       <<: *settings
@@ -51,7 +53,8 @@ services:
   node3:
     <<: *node
     command: >-
-      serve --id node3 --addr node3:9001 --data /data/node --peer node1:9001 --peer node2:9001
+      serve --id node3 --addr node3:9001 --data /data/node
+      --discover node1:9001 --discover node2:9001 --discover node3:9001
       --http 0.0.0.0:8001 --http-token-file /secrets/token
     environment:
       <<: *settings

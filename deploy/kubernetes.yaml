@@ -5,9 +5,9 @@ kind: Service
 metadata:
   name: replidict
   labels: {app: replidict}
-spec: # gives each pod a name that stays: replidict-0.replidict
+spec: # lists all pods for --discover, and gives each a name that stays: replidict-0.replidict
   clusterIP: None
-  publishNotReadyAddresses: true # a node is ready when it has a leader, and for an election the nodes must meet
+  publishNotReadyAddresses: true # the nodes must find each other before any of them can be ready
   selector: {app: replidict}
   ports:
     - {name: nodes, port: 9001}
@@ -40,7 +40,7 @@ metadata:
 spec:
   serviceName: replidict
   replicas: 3
-  # No pod is ready before there are two, so they must start together, the first time and after an outage.
+  # A pod that runs alone never gets ready, so they must start together, the first time and after an outage.
   podManagementPolicy: Parallel
   # With Parallel, a rolling update may stop a pod while another one is down. So a change of this file restarts no
   # pod: run deploy/roll.sh afterwards, which keeps to the disruption budget.
@@ -74,9 +74,8 @@ spec:
             - --addr=$(NAME).replidict:9001
             - --listen=0.0.0.0:9001
             - --data=/data/node
-            - --peer=replidict-0.replidict:9001
-            - --peer=replidict-1.replidict:9001
-            - --peer=replidict-2.replidict:9001
+            - --discover=replidict:9001 # the headless service
+            - --voter-count=3 # the same as replicas
             - --http=0.0.0.0:8001
             - --http-token-file=/secrets/token
           env:

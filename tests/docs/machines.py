@@ -7,7 +7,9 @@ container is another one behind it, in which the machine's name resolves to the 
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,6 +17,7 @@ import threading
 import urllib.request
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from http.client import HTTPException
 from itertools import cycle
 from pathlib import Path
@@ -58,7 +61,28 @@ asyncio.run(main())
 CONTAINER = 'mount --bind "$1" /etc/hosts && hostname "$2" && shift 2 && exec "$@"'
 
 
-class Machine:
+class Server:
+    """A node that serves HTTP on port 8001 of `address`. Its token is in the folder `secrets` of `root`."""
+
+    name: str
+    address: str
+    root: Path
+
+    def ask(self, path: str, data: bytes | None = None) -> bytes | None:
+        """Send a request to the node. Returns the answer, or None if the request fails."""
+        token = (self.root / "secrets" / "token").read_text().strip()
+        request = urllib.request.Request(
+            f"http://{self.address}:8001{path}", data, {"Authorization": f"Bearer {token}"},
+            method="GET" if data is None else "PUT",
+        )  # fmt: skip
+        try:
+            with urllib.request.urlopen(request, timeout=15) as answer:
+                return bytes(answer.read())
+        except (OSError, HTTPException):
+            return None
+
+
+class Machine(Server):
     """A machine and its container."""
 
     def __init__(self, root: Path, number: int) -> None:
@@ -120,28 +144,19 @@ class Machine:
         publishes.kill()
         publishes.wait(60)
 
-    def ask(self, path: str, data: bytes | None = None) -> bytes | None:
-        """Send a request to the node through its machine's published port. Returns the answer, or None if the request
-        fails."""
-        token = (self.root / "secrets" / "token").read_text().strip()
-        request = urllib.request.Request(
-            f"http://{self.address}:8001{path}", data, {"Authorization": f"Bearer {token}"},
-            method="GET" if data is None else "PUT",
-        )  # fmt: skip
-        try:
-            with urllib.request.urlopen(request, timeout=15) as answer:
-                return bytes(answer.read())
-        except (OSError, HTTPException):
-            return None
+
+def has_three_voters(server: Server) -> bool:
+    members = json.loads(server.ask("/members") or '{"members": []}')["members"]
+    return [member["voter"] for member in members] == [True] * 3
 
 
-def ready(machines: Iterable[Machine]) -> None:
+def ready(machines: Iterable[Server]) -> None:
     for machine in machines:
         wait_until(lambda machine=machine: machine.ask("/readyz") is not None, f"{machine.name} is ready", 60)  # type: ignore[misc]
 
 
 @contextmanager
-def load(machines: list[Machine]) -> Iterator[list[str]]:
+def load(machines: Iterable[Server]) -> Iterator[list[str]]:
     """Write new keys through the machines in turn. Yields the list of the keys that were acknowledged."""
     acknowledged, over = list[str](), threading.Event()
 
@@ -162,8 +177,8 @@ def load(machines: list[Machine]) -> Iterator[list[str]]:
 
 
 def main(root: Path) -> None:
-    """Found a cluster, replace the containers one by one under load, then kill all nodes and restart them with new
-    addresses."""
+    """Found a cluster, replace the containers one by one under load, the first with its volume, then kill all nodes
+    and restart them with new addresses."""
     make_bridge("10.0.0.254")
     subprocess.run(["sh", ROOT / "deploy" / "secrets.sh", root / "secrets", *NAMES], check=True, capture_output=True)
     machines = [Machine(root, number) for number in (1, 2, 3)]
@@ -178,8 +193,11 @@ def main(root: Path) -> None:
             away.stop(signal.SIGTERM)
             for machine in machines:
                 assert machine is away or machine.ask(f"/kv/{away.name}", b"is away") is not None, "the others go on"
+            if away is machines[0]:
+                shutil.rmtree(root / away.name / "node")
             away.start(machines)
             ready([away])
+            wait_until(partial(has_three_voters, away), f"{away.name} is a voter")
 
     for machine in machines:
         machine.stop(signal.SIGKILL)

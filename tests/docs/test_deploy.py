@@ -9,7 +9,6 @@ import shlex
 import signal
 import stat
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,9 @@ from kubernetes_validate import validate
 
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
 from replidict.server.open_node import REVOKE_TIMEOUT
+from tests.compat import old_release
 from tests.support.clusters import wait_until
-from tests.support.namespaces import IN_NAMESPACES, skip_without_namespaces
+from tests.support.namespaces import run_in_namespaces
 from tests.support.serving import ROOT, Serve, all_closed, code, curl, is_ready, ports, run
 from tools.container_context import in_context
 
@@ -118,11 +118,16 @@ def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
 
 def test_three_machines(tmp_path: Path) -> None:
     """With machine.yaml on each of three machines, a cluster works behind published ports. It keeps running while its
-    containers are replaced one by one, recovers when all restart with new addresses, and loses no write."""
-    skip_without_namespaces()
-    story = [*IN_NAMESPACES, sys.executable, "-m", "tests.docs.machines", str(tmp_path)]
-    told = subprocess.run(story, cwd=ROOT, capture_output=True, text=True, timeout=400)
-    assert told.returncode == 0, told.stderr
+    containers are replaced one by one, one of them with its volume. It recovers when all restart with new addresses,
+    and loses no write."""
+    run_in_namespaces("tests.docs.machines", tmp_path)
+
+
+@pytest.mark.parametrize("begins", ["empty", "with 0.3.0"])
+def test_pods_replace_a_lost_volume(tmp_path: Path, begins: str) -> None:
+    """With the arguments of kubernetes.yaml, pods found a cluster, or take over the one that the manifest of 0.3.0 has
+    founded. A pod that then loses its volume becomes a voter again, with all data, and nobody edits anything."""
+    run_in_namespaces("tests.docs.pods", tmp_path, *([] if begins == "empty" else [old_release.sources("0.3.0")]))
 
 
 def test_containers_and_compose_file_agree() -> None:
@@ -134,8 +139,7 @@ def test_containers_and_compose_file_agree() -> None:
     assert SERVICES["secrets"]["command"] == ["/secrets", *NODES]
     for name in NODES:
         service = SERVICES[name]
-        others = [other for other in NODES if other != name]
-        assert re.findall(r"--(?:addr|peer) (\w+):9001", service["command"]) == [name, *others]
+        assert re.findall(r"--(?:addr|discover) (\w+):9001", service["command"]) == [name, *NODES]
         assert service["environment"]["REPLIDICT_CERT"] == f"/secrets/{name}.pem"
         assert service["environment"]["REPLIDICT_CERT_KEY"] == f"/secrets/{name}.key"
     for service in [MACHINE, *(SERVICES[name] for name in NODES)]:
@@ -214,18 +218,19 @@ def test_the_resources_of_kubernetes_are_valid() -> None:
 
 
 def test_pods_know_each_other() -> None:
-    """Each pod is a founder under the name that the service gives it, and has a certificate for that name. The services
-    and the disruption budget select these pods, and the budget keeps a majority running."""
+    """The pods discover each other through the service, which also lists those that are not ready. Each goes by the
+    name that the service gives it, and has a certificate for it. The services and the disruption budget select these
+    pods, and the budget keeps a majority running."""
     found = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in RESOURCES}
     nodes, budget = found["StatefulSet", "replidict"], found["PodDisruptionBudget", "replidict"]
     pod, labels = nodes["template"]["spec"], nodes["template"]["metadata"]["labels"]
     [container] = pod["containers"]
     settings = {each["name"]: each.get("value", "") for each in container["env"]}
     names = [f"replidict-{number}" for number in range(nodes["replicas"])]
-    founders = [argument.removeprefix("--peer=") for argument in container["args"] if "--peer" in argument]
-    addresses = [f"--addr={founder}" for founder in founders]
-    assert [container["args"][1].replace("$(NAME)", name) for name in names] == addresses
-    assert founders == [f"{name}.{nodes['serviceName']}:9001" for name in names]
+    service = nodes["serviceName"]
+    expected = {f"--addr=$(NAME).{service}:9001", f"--discover={service}:9001", f"--voter-count={len(names)}"}
+    assert expected <= set(container["args"])
+    assert found["Service", service]["publishNotReadyAddresses"]
     assert settings["REPLIDICT_CERT"] == f"/secrets/$(NAME).{nodes['serviceName']}.pem"
     assert settings["REPLIDICT_CERT_KEY"] == f"/secrets/$(NAME).{nodes['serviceName']}.key"
 
@@ -235,7 +240,7 @@ def test_pods_know_each_other() -> None:
     assert budget["maxUnavailable"] * 2 < nodes["replicas"]
     assert f"useradd --uid {pod['securityContext']['runAsUser']} " in (DEPLOY / "Containerfile").read_text()
     page = (ROOT / "docs" / "containers.md").read_text()
-    assert f"deploy/secrets.sh secrets {' '.join(founder.removesuffix(':9001') for founder in founders)}\n" in page
+    assert f"deploy/secrets.sh secrets {' '.join(f'{name}.{service}' for name in names)}\n" in page
 
 
 def test_a_busy_pod_is_not_killed() -> None:

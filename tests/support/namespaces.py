@@ -6,6 +6,8 @@ import os
 import shlex
 import subprocess
 import sys
+from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 
@@ -37,3 +39,47 @@ def make_bridge(address: str) -> None:
     ip("link add lan address 02:00:00:00:00:01 type bridge")  # otherwise its MAC address changes with its ports
     ip(f"addr add {address}/16 dev lan")
     ip("link set lan up")
+
+
+def plug_in(name: str, address: str) -> None:
+    """Make a network namespace that has `address` on the bridge."""
+    ip(f"netns add {name}")
+    ip(f"link add {name} type veth peer name eth0 netns {name}")
+    ip(f"link set {name} master lan up")
+    ip(f"-n {name} addr add {address}/16 dev eth0")
+    for device in ("lo", "eth0"):
+        ip(f"-n {name} link set {device} up")
+
+
+def unplug(name: str) -> None:
+    """Remove what `plug_in` made. Connections are not closed: the address just stops answering."""
+    ip(f"link delete {name}")
+    ip(f"netns delete {name}")
+
+
+class Hosts:
+    """Stands in for DNS, with a hosts file that only this mount namespace and its children see."""
+
+    SIZE = 2048
+
+    def __init__(self, file: Path) -> None:
+        assert os.getpid() == 1, "this must run under IN_NAMESPACES"
+        self._file = file
+        file.touch()
+        self.publish([])
+        subprocess.run(["mount", "--bind", file, "/etc/hosts"], check=True)
+        os.environ["RESOLV_MULTI"] = "on"  # a name may have several lines
+
+    def publish(self, records: Iterable[tuple[str, str]]) -> None:
+        """Replace all records, which are pairs of an IP address and a name."""
+        text = "".join(f"{address} {name}\n" for address, name in [("127.0.0.1", "localhost"), *records])
+        with self._file.open("r+") as file:  # overwrite it, so that no lookup finds it empty
+            file.write(text.ljust(self.SIZE, "\n"))
+
+
+def run_in_namespaces(module: str, *arguments: object) -> None:
+    """Run a module under `IN_NAMESPACES`, and fail if it does. Skips the calling test if that is not possible here."""
+    skip_without_namespaces()
+    command = [*IN_NAMESPACES, sys.executable, "-m", module, *map(str, arguments)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=400)
+    assert done.returncode == 0, done.stderr
