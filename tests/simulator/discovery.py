@@ -129,7 +129,7 @@ class EngineHost(Host):
         def learn(answers: dict[str, Any]) -> None:
             for report in answers.values():
                 other = isinstance(report, NodeReport) and report.cluster_id and self.site.hosts.get(report.address)
-                if other and other.machine.node is not None:
+                if other and other.is_running and other.newcomer is None:
                     node.call(partial(node.engine.on_non_member, other.machine.node.engine.members_are()))
 
         if node.engine.state.leader is None and (listed := self.site.look_up(self)[0]):
@@ -309,7 +309,7 @@ def simulate(seed: int, *, engine: bool = True) -> Counter[str]:
             again = (
                 f"again: python -m tests.simulator.discovery --start {seed} --seeds 1{'' if engine else ' --no-engine'}"
             )
-            violation.add_note("\n".join([*site.trace.lines()[-80:], again]))
+            violation.add_note("\n".join([*[line for line in site.trace.lines() if " send " not in line][-80:], again]))
             raise
         finally:
             site.faulty = False

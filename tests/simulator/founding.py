@@ -307,7 +307,8 @@ class Site:
 
 
 class Box(Host):
-    """A machine without an engine. As a member, it admits any node while a majority of its founders is left."""
+    """A machine without an engine. As a member among its kind, it admits any node while a majority of its founders is
+    left."""
 
     def __init__(self, site: Site, address: str, *, voter: bool = True) -> None:
         super().__init__(site, address, voter=voter)
@@ -362,7 +363,7 @@ class Box(Host):
     def admit(self, joiner: Host, answer: Admitted) -> None:
         site = self.site
         left = site.entered[self.cluster_id].keys() & {host.node_id for host in site.hosts.values()}
-        if 2 * len(left) > site.voter_count:
+        if isinstance(site, BoxSite) and 2 * len(left) > site.voter_count:
             answer(site.clusters[self.cluster_id]._replace(node_id=joiner.node_id))
         else:
             answer("no leader could be reached")
