@@ -491,8 +491,11 @@ class Joiner:
         return True
 
     def cluster_id(self, timeout: float) -> str:
-        """Return the id of `member`'s cluster. Raises the same errors as `Client`."""
+        """Return the id of `member`'s cluster. Raises the same errors as `Client`. A node that has no cluster
+        yet counts as unreachable."""
         with Client(self.member, security=self.security, timeout=timeout) as client:
+            if not client.cluster_id:
+                raise UnreachableError(f"{self.member} is not a member of a cluster yet")
             return client.cluster_id
 
 

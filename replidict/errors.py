@@ -80,7 +80,8 @@ class ClosedError(ReplidictError, ValueError):
 class RemovedError(NotCommitted, ClosedError):
     """This node has stopped, because it was removed from its cluster, or the cluster was recovered without it.
 
-    Use the remaining nodes. To bring this one back, open it in an empty directory with `join=`.
+    Use the remaining nodes. To bring this one back, open it in an empty directory with `join=` or
+    `discover=`.
     """
 
 
@@ -178,7 +179,7 @@ def removed(address: str) -> RemovedError:
     """Return the error for a node that is no longer a member."""
     return RemovedError(
         f"{address} was removed from its cluster: it has stopped, and its directory can no longer be used. Use "
-        "the remaining nodes; to bring this one back, give it an empty directory and join="
+        "the remaining nodes; to bring this one back, give it an empty directory and join= or discover="
     )
 
 

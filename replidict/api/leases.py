@@ -127,7 +127,7 @@ def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease
         if not (yield from answer.wait(seconds)):
             if pause := blame_pause(seconds, "timeout="):
                 raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {pause}")
-            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s")
+            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s. Check {node.needed}")
         result_of(write)
     except BaseException:
         node.leases.revoke(held, "nobody waited for it")

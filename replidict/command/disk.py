@@ -221,7 +221,7 @@ def _fields(found: Inspected) -> list[tuple[str, object]]:
     log = f"{found.first_index} to {found.last_index}, the last of term {found.last_term}"
     return [
         ("node", f"{found.identity.address} ({found.identity.node_id})"),
-        ("cluster", found.identity.cluster_id),
+        ("cluster", found.identity.cluster_id or "none yet: the node was waiting for others with --discover"),
         *([("recovered", describe_recovery(found.recovered))] if found.recovered else []),
         ("voters", " ".join(found.members.voters)),
         ("learners", " ".join(found.members.learners) or None),

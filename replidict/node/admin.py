@@ -109,6 +109,8 @@ class ClusterAdmin:
                 f"{_named(change)}: it was not confirmed within {rounded(seconds)} s, so it may or may not be "
                 "made, now or later: check the members, or ask again, which is safe"
             )
+        if self._node.newcomer is not None:
+            why += f". Check {self._node.needed}"
         raise NotCommitted(f"{_named(change)}: not made within {rounded(seconds)} s: {why}")
 
     def _ask_leader(

@@ -114,6 +114,8 @@ class Backups:
         """
         node = self._node
         self._prepare()
+        if node.newcomer is not None:
+            raise ReplidictError(f"{target}: no backup was made, because it would be empty. Check {node.needed}")
         identity = node.store.identity
         now = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
         origin = schema.Origin(identity.cluster_id, identity.node_id, identity.address, now)

@@ -233,14 +233,14 @@ def obstacle_to_founding(answers: Answers) -> str | None:
     """Return what a founding has to wait for (rules 1 and 6), or None. No answer may be from a member."""
     reports = [answer for answer in answers.values() if isinstance(answer, NodeReport)]
     if silent := [f"{address} ({answer})" for address, answer in sorted(answers.items()) if isinstance(answer, str)]:
-        return f"an answer from {_listing(silent)}: a cluster is founded only when every address has answered"
+        return f"an answer from {_listing(silent)}, without which no cluster is founded"
     for report in reports:
         if report.lookup_error:
             return f"discover= on {report.address}: {report.lookup_error}"
         if report.promises.joining:
             return (
                 f"a member of the cluster that {report.address} has begun to join. If that cluster is gone for good, "
-                f"empty the directory of {report.address}"
+                f"stop {report.address} and empty its directory"
             )
         there = answers[report.address]
         if isinstance(there, NodeReport) and there.node_id != report.node_id:
@@ -308,7 +308,7 @@ def _unfinished(founding: Founding, promiser: NodeReport, nodes: Mapping[str, No
         return f"{proposer} to finish founding the cluster"
     return (
         f"the node that began to found a cluster at {proposer}, where another node answers now. If its disk is lost "
-        f"for good, empty the directory of {promiser.address}"
+        f"for good, stop {promiser.address} and empty its directory"
     )
 
 

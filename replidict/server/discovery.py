@@ -67,7 +67,7 @@ class Discovery(OwnThread):
 
     def _repeat(self) -> None:
         began, (pause, longest) = clock(), BACKOFF
-        while True:
+        while self._node.read_only is None:
             try:
                 if (newcomer := self._node.newcomer) is None:
                     self._look_around()
@@ -195,6 +195,8 @@ class Discovery(OwnThread):
 def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
     """Answer the request of another node's `Discovery`. Only the node's thread may call this."""
     if node.newcomer is not None:
+        if node.read_only is not None:  # a promise would not survive a restart
+            raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
     me = node.store.identity
     if request.cluster_id not in ("", me.cluster_id):

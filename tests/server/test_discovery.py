@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shutil
 import signal
 import socket
 import sys
 import threading
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 
 import pytest
 
 import replidict.aio
-from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict
+from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict, ReplidictError
 from replidict.contrib.opened import argument_of
 from replidict.server import discover_source, discovery
 from replidict.transport import sockets
@@ -102,14 +104,23 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
     wait_until(lambda: f"is waiting for an answer from {absent}" in caplog.text, "it is logged")
     assert (dict(d), d.members(), d.status().leader, d.wait_ready(0.05)) == ({}, (), None, False)
     with pytest.raises(NotCommitted, match=f"not a member yet.*{absent}"):
-        d.set("refused", 1, ttl=5, timeout=0.05)
+        d.set("refused", 1, ttl=5, timeout=0.5)
     with pytest.raises(ReadTimeout, match=absent):
-        d.get("key", linearizable=True, timeout=0.05)
+        d.get("key", linearizable=True, timeout=0.5)
     early = threading.Thread(target=d.queue("jobs/").put, args=["early"])
     early.start()
     one_cluster([*nodes, start(absent, addresses)])
     early.join()
     assert len(d.queue("jobs/")) == 1 and "refused" not in d
+
+
+def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(start, tmp_path):
+    own, absent = free_addresses(2)
+    waits_for(d := start(own, absent, timeout=0.5), absent)
+    for call in (partial(d.lease, 5), partial(d.add_peer, absent), partial(d.backup, tmp_path / "backup")):
+        with pytest.raises(ReplidictError, match=f"not a member yet.*{absent}"):
+            call()
+    assert not (tmp_path / "backup").exists()
 
 
 def test_a_node_with_another_secret_has_not_answered(start):
@@ -156,7 +167,7 @@ def test_a_function_is_called_in_the_program_until_it_answers(start, share):
     answer[0] = lambda: None
     waits_for(nodes[0], "None is not 'host:port' or a list")
     with pytest.raises(NotCommitted, match="is not a member yet"):
-        nodes[0].set("key", 1, timeout=0.05)
+        nodes[0].set("key", 1, timeout=0.5)
     answer[0] = lambda: addresses
     one_cluster(nodes)
 
@@ -191,6 +202,26 @@ def test_a_waiting_node_keeps_its_id_and_needs_discover_to_be_opened(start, tmp_
         with pytest.raises(ValueError, match="give discover= again"):
             ReplicatedDict(tmp_path / "node", address=first, **arguments)
     assert start(first, addresses, "node").status().node_id == node_id
+
+
+@needs_unix
+def test_a_waiting_node_whose_files_were_deleted_promises_nothing(start, tmp_path):
+    first, second = addresses = free_addresses(2)
+    d = start(first, addresses, "node", voter_count=2)
+    waits_for(d, second)
+    shutil.rmtree(tmp_path / "node")
+    wait_until(lambda: d.status().read_only is not None, "it has noticed")
+    waits_for(start(second, addresses, voter_count=2), first, "its files were deleted")
+
+
+def test_a_member_opens_although_its_join_names_a_node_without_a_cluster(start, tmp_path):
+    own, other, absent = free_addresses(3)
+    start(other, absent)
+    for arguments in ({}, {"join": other}):
+        with ReplicatedDict(tmp_path / "node", address=own, timeout=60, **arguments, **credentials()) as d:
+            d.increment("starts")
+            starts = d["starts"]
+    assert starts == 2
 
 
 def test_a_node_whose_join_was_interrupted_never_founds(start, tmp_path):

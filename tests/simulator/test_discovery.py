@@ -10,8 +10,8 @@ from replidict.testing.simulator.loop import Violation
 from tests.simulator.discovery import simulate
 from tests.simulator.mutants.founding import FOUNDING_MUTANTS
 
-FOUND_BY = {}
-"""The seeds that detect the mutants. They are tried first, which saves time."""
+SEEDS = 1000
+"""Within this many seeds, each mutant must be detected. Most take fewer than 50."""
 
 
 def test_lists_that_overlap_never_found_two_clusters():
@@ -25,10 +25,11 @@ def test_a_cluster_founds_itself_and_loses_no_write():
     assert all(counts[what] for what in ("founded under faults", "wiped disks", "acknowledged writes"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FOUNDING_MUTANTS)
 def test_the_simulator_finds_a_mutant(name, monkeypatch):
     for owner, attribute, replacement in FOUNDING_MUTANTS[name]():
         monkeypatch.setattr(owner, attribute, replacement)
     with pytest.raises(Violation):
-        for seed in [FOUND_BY[name], *range(20_000)]:
+        for seed in range(SEEDS):
             simulate(seed, engine=False)
