@@ -262,6 +262,20 @@ def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
     one_cluster([d, start(second, addresses, "emptied", voter_count=1)])
 
 
+def test_a_member_that_knows_none_of_the_current_members_finds_them(start, tmp_path):
+    """Here it learns that it was removed while it was away."""
+    first, away, last = free_addresses(3)
+    with ReplicatedDict(tmp_path / "first", address=first, timeout=60, **credentials()) as d:
+        with start(away, first, voter=False) as reader:
+            one_cluster([d, reader])
+        one_cluster([d, new := start(last, first)])
+        wait_until(lambda: sum(member.voter for member in new.members()) == 2, "the new node votes")
+        new.remove_peer(away)
+        new.remove_peer(first)
+    reader = start(away, last, voter=False)
+    wait_until(lambda: reader.status().role == "removed", "it has stopped")
+
+
 @pytest.mark.slow
 def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
     old, new = addresses = free_addresses(2)
