@@ -248,7 +248,7 @@ class Autopilot:
         """The last configuration whose changes were logged, or the one with which this node was opened or admitted."""
 
     def tick(self) -> None:
-        """Once per heartbeat, count silence and make the next change. Does nothing without `discover`."""
+        """Count silence and make the next change, once per heartbeat and after each change. Only with `discover`."""
         state = self._state
         if (not self.voter_count and state.members.autopilot is None) or (now := state.clock()) < self._check_at:
             return
@@ -341,11 +341,12 @@ class Autopilot:
     # -- logging ------------------------------------------------------------------------------------------------------
 
     def on_committed(self, members: MemberSet) -> None:
-        """Log the automatic changes that are new in a committed configuration, including the end of all of them."""
+        """Log the automatic changes that are new in a committed configuration, and prepare for the next one."""
         address, before = self._state.address, self.logged
         if members.index <= before.index:
             return
         self.logged = members
+        self._check_at = -inf  # between a promotion and its demotion, the cluster can't afford another loss
         if members.autopilot is None and before.autopilot is not None:
             for peer in self._state.peers.values():
                 peer.silence = 0.0  # it may not be counted any more

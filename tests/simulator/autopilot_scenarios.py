@@ -11,7 +11,7 @@ from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
 from replidict.raft.state import MemberSet
 from replidict.storage.directory import InitialState
 from replidict.testing.simulator.loop import Violation
-from replidict.testing.simulator.machine import CLUSTER_ID, Machine
+from replidict.testing.simulator.machine import CLUSTER_ID, Machine, SimulatedNode
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.member_scenarios import change, made
 from tests.simulator.scenarios import a_leader, leader, put, until
@@ -269,13 +269,17 @@ def no_standby_is_fit(cluster: Cluster) -> None:
 def voters_are_removed_in_a_hurry(cluster: Cluster) -> None:
     """An operator who removes one voter right after another doesn't outrun the promotion of the standbys."""
     first, others, _ = start(cluster, standbys=2)
-    for machine in others:
-        deadline = cluster.loop.now + 5
-        while machine.address in members(cluster).all and cluster.loop.now < deadline:
-            change(first, RemoveMember(machine.address))
-            wait(cluster, 0.005)
-        expect(cluster, len(members(cluster).voters) == 2, "one voter is missing")
+    sizes = set()
+
+    def ask_for_removals(node: SimulatedNode) -> None:
+        sizes.add(len(node.engine.state.members.voters))
+        for machine in others:
+            node.engine.reconfiguration.ask(RemoveMember(machine.address), lambda *answer: None)
+
+    first.before_step = ask_for_removals
+    until(cluster, lambda: all(machine.address not in members(cluster).all for machine in others), "both are removed")
     until(cluster, lambda: len(members(cluster).voters) == 3, "three vote")
+    expect(cluster, sizes == {2, 3}, "at most one voter was missing")
 
 
 def a_minority_waits(cluster: Cluster) -> None:

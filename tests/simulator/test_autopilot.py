@@ -35,6 +35,15 @@ def test_a_leader_that_was_paused_forgets_nobody():
         assert members(cluster) == before
 
 
+def test_the_demotion_follows_the_promotion_at_once():
+    """In between, the silent member is one of four voters, so the cluster would not survive another loss."""
+    with new_cluster(1, 3, OPTIONS) as cluster:
+        _, (lost, _), (standby,) = scenarios.start(cluster)
+        lost.crash()
+        until(cluster, lambda: standby.address in members(cluster).voters, "it is promoted", 2 * REPLACE_AFTER)
+        until(cluster, lambda: lost.address in members(cluster).standbys, "it is demoted", OPTIONS.heartbeat / 4)
+
+
 def test_standbys_cause_no_extra_full_steps():
     """A learner that is about to be promoted makes each acknowledgement a full step. A standby must not."""
     with new_cluster(1, 3, OPTIONS) as cluster:
