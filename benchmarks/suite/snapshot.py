@@ -19,7 +19,7 @@ def measure(settings: Settings) -> Measured:
                 cluster,
                 lambda clients: clients[0].call("advance", entries=entries, threads=4, seconds=20),
                 threads=1,
-                seconds=settings.pick(max(3.0, keys / 100_000), 0.5),
+                seconds=settings.pick(5.0, 0.5),
             )
         if not figures["snapshots"]:
             yield Caveat(f"with {keys:,} keys no snapshot was needed: the figures are of catching up from the log")
