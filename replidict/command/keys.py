@@ -241,7 +241,7 @@ def delete(
         why = f"there is no key {key!r}"
     else:
         held = client.request(lambda i, t: msg.DeleteIfRequest(i, t, name, if_revision), msg.ConditionAnswer).held
-        why = f"not deleted: {key!r} is not at revision {if_revision}"
+        why = f"not deleted: {key!r} is not at revision {if_revision}, or does not exist"
     if as_json:
         print_json({"done": held})
     if not held:

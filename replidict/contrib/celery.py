@@ -39,7 +39,7 @@ from typing_extensions import override
 
 from replidict import ClosedError, EncodingError, ReplidictError, SecurityError, StorageError
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import opener
+from replidict.contrib.opened import argument_of, completed, opener
 
 __all__ = ["Scheduler"]
 
@@ -84,8 +84,9 @@ class Scheduler(beat.Scheduler):
       `celery/NAME/`, with the name of the Celery app.
 
     Raises:
-        celery.exceptions.ImproperlyConfigured: `beat_replidict` is missing, or its `ttl` or `prefix` is invalid.
-        TypeError, ValueError, ReplidictError: As for `ReplicatedDict`.
+        celery.exceptions.ImproperlyConfigured: `beat_replidict` is missing or invalid, or it has an `address` but does
+            not say how to find the other members.
+        ReplidictError: As for `ReplicatedDict`.
     """
 
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None:
@@ -101,7 +102,8 @@ class Scheduler(beat.Scheduler):
     @override
     def setup_schedule(self) -> None:
         arguments = dict(self._arguments)
-        self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments)
+        with _blaming_the_setting():
+            self._dict = opener(None, arguments.pop("path", None), self._prefix, arguments)
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
@@ -172,6 +174,8 @@ class Scheduler(beat.Scheduler):
                 d.expire(key, None if key in keys else KEEP_REMOVED)
         self._checks.clear()
         logger.info("this beat, %s, is now the sender", self._name)
+        if d.status().address is None:
+            logger.warning("beat_replidict has no address, so beats on other machines would send every task again")
 
     def _resign(self) -> None:
         """If this beat is the sender, remove its key, so that another beat can take over at once."""
@@ -304,13 +308,30 @@ def _settings_of(app: Celery) -> tuple[dict[str, Any], str, float]:
             '{"path": "beat", "address": ..., "peers": [...], "secret": ...}, or with "connect" and the addresses of a '
             "cluster"
         )
-    arguments = dict(setting)
+    with _blaming_the_setting():
+        arguments = {name: argument_of(name, value) for name, value in setting.items()}
     prefix, ttl = arguments.pop("prefix", f"celery/{app.main or 'default'}/"), arguments.pop("ttl", 10.0)
     if not isinstance(prefix, str):
         raise ImproperlyConfigured(f'beat_replidict["prefix"] is {prefix!r}: it must be a str')
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 1 <= ttl <= 3600:
         raise ImproperlyConfigured(f'beat_replidict["ttl"] is {ttl!r}: it must be a number of seconds from 1 to 3600')
+    with _blaming_the_setting():  # now, because Celery has not yet sent its tracebacks to the log, line by line
+        completed(arguments.get("path"), {name: value for name, value in arguments.items() if name != "path"})
+    if arguments.get("address") and all(arguments.get(name) is None for name in ("peers", "discover", "join")):
+        raise ImproperlyConfigured(
+            'beat_replidict has an "address", but no "peers", "discover" or "join". Each beat would be a cluster of '
+            'its own, and would send every task. To found a cluster that others join, give "peers": []'
+        )
     return arguments, prefix, ttl
+
+
+@contextmanager
+def _blaming_the_setting() -> Iterator[None]:
+    """Report a wrong argument of the dict as a mistake in `beat_replidict`."""
+    try:
+        yield
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(f"beat_replidict: {error}") from None
 
 
 @contextmanager

@@ -70,7 +70,7 @@ def not_current(node: LocalNode, seconds: float) -> ReadTimeout:
         return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {pause}")
     return ReadTimeout(
         f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
-        f"{node.needed}, or read this node's own copy"
+        f"{node.needed}. Until then, only plain reads of this node's own copy work"
     )
 
 

@@ -305,14 +305,21 @@ def test_a_beat_waits_for_its_cluster_but_not_for_a_closed_dict(beats, caplog):
 
 def test_the_banner_opens_nothing_and_shows_no_secret(beats, tmp_path):
     """Celery makes a lazy scheduler just to print its `info`."""
-    setting = {"path": tmp_path / "lazy", "address": free_addresses(1)[0], "secret": "not for the log"}
+    setting = {"path": tmp_path / "lazy", "address": free_addresses(1)[0], "peers": [], "secret": "not for the log"}
     beat = Scheduler(beats.app({}, beat_replidict=setting), lazy=True)
     beat.close()
     assert "lazy" in beat.info and "not for the log" not in beat.info and not setting["path"].exists()
 
 
 @pytest.mark.parametrize(
-    "setting", [None, "beat", {}, {"path": "p", "ttl": "10"}, {"path": "p", "ttl": 0}, {"path": "p", "prefix": 1}]
+    "setting",
+    [
+        *(None, "beat", {}, {"path": "p", "ttl": "10"}, {"path": "p", "ttl": 0}, {"path": "p", "prefix": 1}),
+        {"path": "p", "adress": "localhost:1"},
+        {"path": "p", "connect": "localhost:1"},
+        {"path": "p", "address": "localhost:1"},
+        {"path": "p", "address": "localhost:1", "peers": ["no port"]},
+    ],
 )
 def test_a_wrong_setting(beats, setting):
     """The error names the setting."""
