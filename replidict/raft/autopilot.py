@@ -363,6 +363,12 @@ class Autopilot:
             state.warn(
                 "forgotten", "this node was forgotten while it was away, and waits for the leader to add it again"
             )
+        elif not self.voter and state.address in members.voters:
+            state.warn(
+                "voter=False",
+                "this node was started with voter=False, but it already has a vote, and keeps it. To take the vote "
+                "away, remove this node from the cluster, and start it with an empty directory",
+            )
         elif members.autopilot is not None and self.voter_count not in (0, members.autopilot.voter_count):
             state.warn(
                 "voter_count",

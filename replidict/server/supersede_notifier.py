@@ -87,7 +87,7 @@ class SupersedeNotifier(OwnThread):
         while not self._stopping.is_set:
             try:
                 client.request(notice, DoneAnswer, timeout=self._timeouts.connect)
-                told = "has come back, and is told that its cluster goes on here: without a leader there, it stops"
+                told = "has come back. It was told of the recovery, and stops unless its old cluster has a leader"
                 self._log(logging.WARNING, told)
             except (UnreachableError, NotCommitted, OutcomeUnknown):
                 raise
@@ -100,7 +100,7 @@ class SupersedeNotifier(OwnThread):
         """Log a message about the address, unless it repeats the previous message (rule 3)."""
         if self._last_logged != text:
             self._last_logged = text
-            about = f"who was at {self._address} before the quorum was lost"
+            about = f"the member that was at {self._address} before the quorum was lost"
             self._log_throttle.log(about, self._node.engine.clock(), f"{about} {text}", level, LINES)
 
 

@@ -25,11 +25,11 @@ class Machines:
     def path(self, address):
         return self._root / address.rpartition(":")[2]
 
-    def open(self, address):
+    def open(self, address, **arguments):
         options = Options(replace_after=3, forget_after=4, durability="process")
         d = ReplicatedDict(
             self.path(address), address=address, discover=lambda: list(self.addresses), voter_count=3,
-            options=options, timeout=60, **credentials(),
+            options=options, timeout=60, **credentials(), **arguments,
         )  # fmt: skip
         self.nodes[address] = self._stack.enter_context(d)
         return d
@@ -142,6 +142,13 @@ def test_a_node_with_an_empty_directory_replaces_its_predecessor(machines, caplo
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed")
+def test_a_voter_that_is_restarted_without_a_vote_says_that_it_keeps_it(machines, caplog):
+    _, address = machines.a_follower()
+    machines.close(address)
+    machines.open(address, voter=False)
+    wait_until(lambda: "it already has a vote, and keeps it" in caplog.text, "it warns", 60)
+
+
 def test_a_running_node_without_files_is_replaced(machines, caplog):
     """It refuses its peers with the true reason, so they have no connection to it, however briefly."""
     machines.add(1)
