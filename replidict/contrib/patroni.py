@@ -14,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TypeVar
 
 import patroni.dcs
@@ -35,6 +36,7 @@ from patroni.postgresql.mpp import AbstractMPP
 from typing_extensions import override
 
 from replidict import (
+    ClosedError,
     Event,
     ReadTimeout,
     ReplicatedDict,
@@ -46,6 +48,7 @@ from replidict import (
 )
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
+from replidict.paths import expand_home
 
 logger = logging.getLogger(__name__)
 
@@ -339,9 +342,10 @@ class ReplidictDCS(AbstractDCS):
                             self.event.set()
             except ReadTimeout:
                 continue
+            except ClosedError:
+                return
             except ReplidictError as error:
-                if self._dict is d:
-                    logger.warning("%s: no longer watching for changes: %s", SECTION, error)
+                logger.warning("%s: no longer watching for changes: %s", SECTION, error)
                 return
 
     def _is_urgent(self, event: Event[str, str]) -> bool:
@@ -376,19 +380,24 @@ def install() -> None:
     Config._build_environment_configuration = staticmethod(_environment)  # type: ignore[method-assign]
 
 
-def _check_one_store(config: Config | dict[str, Any]) -> None:
-    """Raise `ValueError` if another store is configured, too. Patroni would silently pick one of them."""
+def _check_other_sections(config: Config | dict[str, Any], section: Section) -> None:
+    """Raise `ValueError` if the section conflicts with the rest of the configuration."""
     for name in patroni.validator.available_dcs:
-        if name in config:
+        if name in config:  # Patroni would silently pick one of the stores
             raise ValueError(f"the section `{name}` configures another store: remove one of the two")
+    postgresql = config.get("postgresql")
+    outer = postgresql.get("data_dir") if isinstance(postgresql, dict) else None
+    inner = section.data_dir and expand_home(section.data_dir).resolve()
+    if inner and outer and inner.is_relative_to(Path(str(outer)).resolve()):
+        raise ValueError(f"`data_dir` is inside PostgreSQL's data directory, which Patroni may delete: move {inner}")
 
 
 def _stores(config: Config | dict[str, Any] | None = None) -> Iterator[tuple[str, type[AbstractDCS]]]:
     if config is not None and SECTION in config:
         try:
-            Section.parse(config[SECTION])  # Patroni takes for granted that it is a mapping
+            section = Section.parse(config[SECTION])  # Patroni takes for granted that it is a mapping
             if not config.get("patronictl"):  # whose option --dcs-url may add another store
-                _check_one_store(config)
+                _check_other_sections(config, section)
         except ValueError as error:
             raise PatroniFatalException(f"{SECTION}: {error}") from None
     yield from _builtin_stores(config)
@@ -402,15 +411,18 @@ class _Schema(patroni.validator.Schema):
 
     @override
     def __call__(self, data: Any) -> list[str]:
-        if SECTION not in data:
+        if SECTION not in data and any(name in data for name in patroni.validator.available_dcs):
             self.validator = _builtin_rules
             return super().__call__(data)
         # Leave out the rule that demands one of Patroni's own stores.
         self.validator = {key: rule for key, rule in _builtin_rules.items() if "etcd" not in getattr(key, "args", ())}
         errors = super().__call__(data)
         try:
-            _check_one_store(data)
-            Section.parse(data[SECTION]).check()
+            if SECTION not in data:
+                raise ValueError("this section is missing, and no other store is configured")
+            section = Section.parse(data[SECTION])
+            _check_other_sections(data, section)
+            section.check()
         except (ValueError, SecurityError) as error:
             errors.append(f"{SECTION}: {error}")
         return errors

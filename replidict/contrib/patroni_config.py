@@ -86,6 +86,7 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
             # Otherwise each machine would found a cluster of its own, and have a primary of its own.
             raise ValueError("a member needs `peers`, `discover` or `join`. For a single machine, write `peers: []`")
         member |= {name: _listed(member[name]) for name in ("peers", "discover") if name in member}
+        _check_own_port(self.address, member.get("peers", []))
         return {"path": member.pop("data_dir"), "share": True, **member, **self._common()}
 
     def check(self) -> None:
@@ -115,6 +116,17 @@ class Section(msgspec.Struct, forbid_unknown_fields=True):
 def _listed(value: str | list[str] | None) -> list[str]:
     """Return a list that may have been written as one string with commas."""
     return value if isinstance(value, list) else [each.strip() for each in (value or "").split(",") if each.strip()]
+
+
+def _check_own_port(address: str, peers: list[str]) -> None:
+    """Raise `ValueError` if `peers` lists several machines, and this one only with another port. That typo would found
+    a cluster with an additional member that never starts."""
+    by_host = {peer.rpartition(":")[0]: peer for peer in peers}
+    if address not in peers and len(by_host) > 1 and (listed := by_host.get(address.rpartition(":")[0])):
+        raise ValueError(
+            f"`peers` has this machine as {listed}, but `address` is {address}: use the same port in both. If the "
+            "machine runs two members, list both in `peers`"
+        )
 
 
 def _read(path: str, setting: str) -> str | bytes:

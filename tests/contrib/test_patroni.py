@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 import tomllib
 from contextlib import ExitStack, closing
@@ -309,6 +310,7 @@ def test_a_member_a_client_and_patronictl_share_a_cluster(start, tmp_path, certi
         (MEMBER | {"connect": "127.0.0.1:7000"}, "`connect` is for a client, and `data_dir` for a member"),
         (MEMBER | {"peers": None}, "needs `peers`, `discover` or `join`"),
         (MEMBER | {"discover": "127.0.0.1:7001"}, "discover"),
+        (MEMBER | {"peers": ["127.0.0.1:7001", "127.0.0.2:7001"]}, "has this machine as 127.0.0.1:7001"),
         (MEMBER | {"peers": ["127.0.0.1"]}, "peers"),
         (MEMBER | {"secret": "short"}, "secret"),
         (MEMBER | {"secret": 123456789}, r"Expected `str \| null`, got `int` - at `\$.secret`"),
@@ -385,6 +387,33 @@ def test_patroni_refuses_two_stores(patroni_yml):
     status, output = launch("replidict-patroni", patroni_yml(MEMBER, etcd3={"host": "127.0.0.1:1"}))
     assert status == 1 and "Traceback" not in output
     assert output.endswith("Error: replidict: the section `etcd3` configures another store: remove one of the two\n")
+
+
+@pytest.mark.parametrize("flags", [[], ["--validate-config"]])
+def test_a_directory_that_patroni_may_delete_is_refused(patroni_yml, tmp_path, flags):
+    file = patroni_yml(MEMBER | {"data_dir": str(tmp_path / "postgresql" / "replidict")})
+    status, output = launch("replidict-patroni", *flags, file)
+    assert status == 1 and "inside PostgreSQL's data directory" in output
+    assert not (tmp_path / "postgresql").exists()
+
+
+def test_validate_config_names_the_section_if_there_is_no_store(patroni_yml):
+    file = patroni_yml(MEMBER)
+    file.write_text(file.read_text().replace("replidict:", "replidct:"))
+    assert launch("replidict-patroni", "--validate-config", file) == (
+        1,
+        "replidict: this section is missing, and no other store is configured\n",
+    )
+
+
+def test_closing_the_dict_at_exit_logs_no_warning(start, tmp_path, monkeypatch, caplog):
+    peers = free_addresses(2)
+    with ReplicatedDict(tmp_path / "a", address=peers[0], peers=peers) as d:
+        monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
+        start("a", **MEMBER)
+        [waking] = [thread for thread in threading.enumerate() if thread.name == "replidict-patroni"]
+    waking.join()
+    assert not [record for record in caplog.records if record.name == "replidict.contrib.patroni"]
 
 
 def test_patronictl_needs_only_environment_variables(cluster, client, tmp_path):
