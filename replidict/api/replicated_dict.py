@@ -81,7 +81,7 @@ from replidict.node.key_ranges import with_deadline, with_deadlines
 from replidict.node.keyspace import warn_of_pattern
 from replidict.node.operations import PLAIN
 from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
-from replidict.options import NO_NETWORK, VOTER_COUNT, Options
+from replidict.options import NO_NETWORK, Options
 from replidict.paths import expand_home
 from replidict.protocol.attach_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
@@ -133,8 +133,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             or a function that returns a list. A name stands for all its IP addresses. It is asked again every few
             seconds, and must also list machines that are stopped. A new node joins the cluster that it finds, or
             founds one when every address has answered that it has none. The cluster replaces lost voters by itself.
-        voter_count: With `discover`, how many members vote, and how many nodes it takes to found the cluster. The other
-            members are standbys.
+        voter_count: With `discover`, how many members vote, and how many nodes it takes to found the cluster. The
+            default is 3. The other members are standbys.
         voter: Whether a node that joins becomes a voter once its log has caught up. If False, it remains a learner (a
             read replica).
         leader_priority: Among healthy voters, one with the highest priority leads. A node with priority 0 votes, but
@@ -180,7 +180,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         peers: Strings = (),
         join: str | None = None,
         discover: str | Strings | Callable[[], Iterable[str]] | None = None,
-        voter_count: int = VOTER_COUNT,
+        voter_count: int | None = None,
         voter: bool = True,
         leader_priority: int = 1,
         timeout: float = 10.0,

@@ -98,8 +98,10 @@ def members(client: Client, as_json: bool) -> None:
 
     Links that are down, and the leader's automatic changes, are listed below the table.
     """
-    found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
-    changes = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.member_changes
+    node = client.request(msg.GetStatusRequest, msg.StatusAnswer).status
+    if node.waiting_for is not None:
+        raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
+    found, changes = client.request(msg.GetMembersRequest, msg.MembersAnswer).members, node.member_changes
     if as_json:
         automatic = {"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}
         print_json({"members": [dataclasses.asdict(member) for member in found], **automatic})

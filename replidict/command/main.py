@@ -55,7 +55,7 @@ logger = logging.getLogger(__name__)
     help="Find the other nodes here; may be repeated.",
 )  # fmt: skip
 @click.option(
-    "--voter-count", type=click.IntRange(1), default=VOTER_COUNT, envvar="REPLIDICT_VOTER_COUNT", metavar="N",
+    "--voter-count", type=click.IntRange(1), envvar="REPLIDICT_VOTER_COUNT", metavar="N",
     help=f"Voters with --discover. Default: {VOTER_COUNT}.",
 )  # fmt: skip
 @click.option("--no-vote", is_flag=True, help="With --join or --discover: never vote.")
@@ -90,7 +90,7 @@ def serve(
     peers: tuple[str, ...],
     join: str | None,
     discover: tuple[str, ...],
-    voter_count: int,
+    voter_count: int | None,
     no_vote: bool,
     leader_priority: int,
     heartbeat: float,
@@ -109,6 +109,8 @@ def serve(
         raise click.UsageError("--join joins a running cluster, --bootstrap and --peer found a new one: not both")
     if discover and (bootstrap or peers or join is not None):
         raise click.UsageError("--discover finds the other nodes by itself: leave out --bootstrap, --peer and --join")
+    if voter_count is not None and not discover:
+        raise click.UsageError("--voter-count goes with --discover: without that, it would have no effect")
     if no_vote and join is None and not discover:
         raise click.UsageError("--no-vote goes with --join or --discover: founders all vote")
     entering: dict[str, Any] = {"peers": peers} if join is None else {"join": join, "voter": not no_vote}

@@ -172,10 +172,12 @@ def discovered_addresses(given: object) -> list[str]:
 
 
 def voter_count_of(voter_count: object, discovers: bool) -> int:
-    """Check `voter_count`, and return it."""
+    """Check `voter_count`, and return it, or its default."""
+    if voter_count is None:
+        return VOTER_COUNT
     if isinstance(voter_count, bool) or not isinstance(voter_count, int) or not 1 <= voter_count <= ADDRESSES_MAX:
         raise ValueError(f"voter_count={brief(voter_count)}: must be a whole number from 1 to {ADDRESSES_MAX}")
-    if not discovers and voter_count != VOTER_COUNT:
+    if not discovers:
         raise ValueError("voter_count= has no effect without discover=: give that as well, or leave it out")
     return int(voter_count)
 

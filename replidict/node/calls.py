@@ -118,9 +118,10 @@ def given_up(node: LocalNode, submitted: Write, seconds: float) -> ReplidictErro
             return NotCommitted(
                 f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {pause}"
             )
+        log = "" if node.status().waiting_for else ", and see in the log of this node whether others refuse it"
         return NotCommitted(
             f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
-            f"applied and never will be. Check {node.needed}, and see in the log of this node whether others refuse it"
+            f"applied and never will be. Check {node.needed}{log}"
         )
     if pause := blame_pause(seconds, "timeout="):
         return OutcomeUnknown(

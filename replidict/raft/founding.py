@@ -34,6 +34,9 @@ from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeR
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import Identity, Members
 
+SILENT_ROUNDS = 5
+"""For how many rounds a member that has stopped answering still counts as a second cluster (rule 7)."""
+
 NAMED_MAX = 5
 """How many addresses a message lists."""
 
@@ -81,7 +84,8 @@ class Newcomer:
         self._lookup_error = "it has not returned yet"
         self._proposing = False
         self._clusters: dict[str, str] = {}  # the cluster that was last found at each address
-        self._joins = 0
+        self._found_in: dict[str, int] = {}  # the round in which each address last answered
+        self._rounds = self._joins = 0
         self.waiting_for = "the first answers from the addresses of discover="
         """What the node is waiting for, as the end of a sentence."""
         self.in_conflict = False
@@ -150,12 +154,18 @@ class Newcomer:
         return answers
 
     def _note_clusters(self, answers: Answers) -> None:
-        """Update which cluster is at which address. A member that is silent for now still counts (rule 7)."""
-        found = {
-            address: answer.cluster_id if isinstance(answer, NodeReport) else self._clusters.get(address, "")
-            for address, answer in answers.items()
+        """Update which cluster is at which address. A silent member still counts for `SILENT_ROUNDS`: it may just be
+        restarting, but an operator may also have stopped it for good."""
+        self._rounds += 1
+        for address, answer in answers.items():
+            if isinstance(answer, NodeReport):
+                self._clusters[address], self._found_in[address] = answer.cluster_id, self._rounds
+        self._found_in = {
+            address: found_in
+            for address, found_in in self._found_in.items()
+            if address in answers and self._clusters[address] and self._rounds - found_in <= SILENT_ROUNDS
         }
-        self._clusters = {address: cluster_id for address, cluster_id in found.items() if cluster_id}
+        self._clusters = {address: self._clusters[address] for address in self._found_in}
 
     def _founded(self, reports: list[NodeReport]) -> Founding | None:
         """Return the founding that names this node as a founder and has succeeded, if there is one (rule 4)."""

@@ -15,21 +15,24 @@ Rules:
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from replidict.client import Client, Joiner
 from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.logging_thread import Logger, LogThrottle
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest
+from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest, StatusAnswer
 from replidict.protocol.discovery_messages import Founding, NodeReport
+from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.security import Security
 from replidict.server.discover_source import Source, resolve
 from replidict.storage.directory import InitialState
+from replidict.storage.schema import old_clusters
 from replidict.threads import OWN_THREADS, CallInThread, Latch, OwnThread, clock
 from replidict.transport.dialing import MISSED_AFTER
 from replidict.transport.timeouts import Timeouts
@@ -47,6 +50,11 @@ REASON_MAX = 600  # the maximum length of a reason that another node gives, in c
 Returned = TypeVar("Returned")
 
 
+class _OtherCluster(NamedTuple):
+    id: str
+    stays: bool
+
+
 class Discovery(OwnThread):
     """The thread that asks the addresses of `discover=` for as long as the node runs."""
 
@@ -60,6 +68,7 @@ class Discovery(OwnThread):
         self._lookup: CallInThread[tuple[list[str], str]] | None = None
         self._log_throttle = LogThrottle(self._address)
         self._logged, self._logged_at = (0, ""), 0.0
+        self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
 
     def stop(self) -> None:
         """Tell the thread to exit."""
@@ -111,7 +120,9 @@ class Discovery(OwnThread):
                 with Client(address, security=self._security, timeout=self._timeout, any_name=True) as client:
                     return ask(client)
             except (ReplidictError, ValueError) as error:
-                return printable(str(error).removeprefix(f"no connection to {address}: "), REASON_MAX)
+                why = str(error).removeprefix(f"no connection to {address}: ").removeprefix(f"{address} refuses it: ")
+                # The other node sees this one as a client.
+                return printable(re.sub(r"\b(a|this) client\b", "this node", why), REASON_MAX)
 
         self._check_running()
         calls = {each: CallInThread(partial(ask_one, each), f"{OWN_THREADS}discovery {each}") for each in addresses}
@@ -172,24 +183,40 @@ class Discovery(OwnThread):
             self._log_throttle.log("discover=", clock(), f"discover= is incomplete: {problem}")
         connected, own = self._node.status().connected, self._node.store.identity.cluster_id
         answers = self._ask_all([each for each in addresses if each not in connected], self._greet)
-        others = {
-            address: answer.cluster_id
-            for address, answer in answers.items()
-            if isinstance(answer, NodeReport) and answer.cluster_id not in ("", own)
-        }
-        if others:
+        found = {address: answer for address, answer in answers.items() if isinstance(answer, _OtherCluster)}
+        self._found_since = {each.id: self._found_since.get(each.id, clock()) for each in found.values()}
+        if others := {address: each.id for address, each in found.items() if each.stays}:
             self._log_throttle.log("clusters", clock(), two_clusters({self._address: own, **others}), logging.ERROR)
 
-    def _greet(self, client: Client) -> NodeReport:
+    def _greet(self, client: Client) -> _OtherCluster | None:
         """Let a node of another cluster know of this one. From a node of this cluster, learn the current members: all
         that this node knows may have been replaced."""
         engine, own = self._node.engine, self._node.store.identity.cluster_id
-        is_needed = engine.state.leader is None if client.cluster_id == own else bool(client.cluster_id)
+        other = (
+            _OtherCluster(client.cluster_id, self._stays(client)) if _is_other(client.cluster_id, self._node) else None
+        )
+        is_needed = engine.state.leader is None if client.cluster_id == own else other is not None and other.stays
         if is_needed and client.level >= DiscoverRequest.since:
             answer = client.request(partial(DiscoverRequest, cluster_id=own, address=self._address), DiscoverAnswer)
             if answer.members is not None and answer.report.cluster_id == own:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
-        return NodeReport(client.node_id, client.node_address, client.cluster_id)
+        return other
+
+    def _stays(self, client: Client) -> bool:
+        """Whether both clusters are going to stay. If one of them has no leader, it may be the old cluster of a
+        recovery, whose nodes stop after `LEADERLESS_TIMEOUTS`."""
+        state, now = self._node.engine.state, clock()
+        if (
+            now - self._found_since.get(client.cluster_id, now)
+            > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout
+        ):
+            return True
+        return state.leader is not None and client.request(GetStatusRequest, StatusAnswer).status.leader is not None
+
+
+def _is_other(cluster_id: str, node: RaftNode) -> bool:
+    """Whether this is the id of an unrelated cluster. `SupersedeNotifier` deals with those that the node recovered."""
+    return cluster_id not in ("", node.store.identity.cluster_id, *old_clusters(node.store.recovered))
 
 
 def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
@@ -199,7 +226,7 @@ def answer_to(request: DiscoverRequest, node: RaftNode) -> DiscoverAnswer:
             raise ReplidictError("its files were deleted while it ran: restart it")
         return DiscoverAnswer(request.id, node.newcomer.answer(request.founding))
     me = node.store.identity
-    if request.cluster_id not in ("", me.cluster_id):
+    if _is_other(request.cluster_id, node):
         clusters = {printable(request.address): printable(request.cluster_id), me.address: me.cluster_id}
         node.engine.state.warn("clusters", two_clusters(clusters), logging.ERROR)
     return DiscoverAnswer(request.id, NodeReport(me.node_id, me.address, me.cluster_id), node.engine.members_are())

@@ -55,7 +55,7 @@ from replidict.storage.directory import (
 )
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.lost_files import OpenFiles, PathListener
-from replidict.storage.schema import Identity, old_clusters
+from replidict.storage.schema import old_clusters
 from replidict.storage.store import Store
 from replidict.threads import (
     OWN_THREADS,
@@ -233,7 +233,7 @@ class OpenNode:
             # Without a network or attached processes, nobody needs old log entries.
             log_retain = 0 if security is None and not shared else options.log_retain
             store = self._open_store(settings, join, log_retain, cleanup)
-            network = NoTransport if security is None else _network(store.identity, settings, security, cleanup)
+            network = NoTransport if security is None else _network(store, settings, security, cleanup)
             self.node = RaftNode(
                 store,
                 codec=codec,
@@ -621,9 +621,9 @@ _close_open_hosts = partial(close_all, _open_hosts)
 atexit.register(_close_open_hosts)
 
 
-def _network(identity: Identity, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
+def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
     """Return the factory that the engine calls to create the node's transport."""
-    options = settings.options
+    options, identity, old = settings.options, store.identity, frozenset(old_clusters(store.recovered))
 
     def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
         made = TcpTransport(
@@ -632,7 +632,12 @@ def _network(identity: Identity, settings: NodeSettings, security: Security, cle
             others,
             poller=engine.poller,
             identity=NodeIdentity(
-                identity.cluster_id, identity.node_id, identity.address, options.lease_reads, new_process_id()
+                identity.cluster_id,
+                identity.node_id,
+                identity.address,
+                options.lease_reads,
+                new_process_id(),
+                old_clusters=old,
             ),
             listen=settings.listen,
             security=security,

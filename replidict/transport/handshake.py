@@ -174,6 +174,8 @@ class NodeIdentity:
     """The result of `new_process_id`. Empty for a client."""
     keeps_copy: bool = False
     """Whether this client is a connected process."""
+    old_clusters: frozenset[str] = frozenset()
+    """The ids of the clusters from which this node has recovered its own."""
 
 
 def new_process_id() -> str:
@@ -450,6 +452,9 @@ class WireSession:
         self.is_client = not caller.address
         if not self.is_client and not me.cluster_id:
             self._refuse("early", f"{me.address} is not a member of any cluster yet")
+        if not self.is_client and hello.cluster_id in me.old_clusters:
+            self._refuse("cluster", f"{it} belongs to another cluster: the old one, from which {me.address} was "
+                         "recovered. To bring that node back, empty its directory")  # fmt: skip
         if caller.cluster_id != cluster_id and (caller.cluster_id or not self.is_client):
             self._refuse("cluster", f"{it} belongs to another cluster than {me.address or 'this client'}: check "
                          "address= and peers= of both, and that neither runs on a copied directory. Only the first "

@@ -31,6 +31,8 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
         assert (code(f"{urls[0]}/healthz"), code(f"{urls[0]}/readyz")) == (200, 503)
         assert addresses[2] in json.loads(curl(f"{urls[0]}/healthz"))["waiting_for"]
         assert addresses[2] in run("status", "--node", addresses[0]).stdout
+        listed = run("members", "--node", addresses[0])
+        assert listed.returncode == 1 and addresses[2] in listed.stderr
         third.start()
         first.end(signal.SIGKILL)  # at about the moment of the founding
         first.start()
@@ -45,6 +47,11 @@ def test_the_same_command_founds_joins_and_replaces_a_lost_disk(tmp_path):
         assert "kept" in curl(f"{urls[1]}/kv/key")
         assert status(urls[1])["node_id"] != lost
         assert len({status(url)["cluster_id"] for url in urls}) == 1
+
+
+def test_voter_count_needs_discover(tmp_path):
+    done = run("serve", "--addr=localhost:1", "--http=:1", "--bootstrap", "--voter-count=3", cwd=tmp_path)
+    assert done.returncode == 2 and "--voter-count goes with --discover" in done.stderr
 
 
 @pytest.mark.parametrize("other", ["--bootstrap", "--peer=localhost:2", "--join=localhost:2"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from replidict.protocol.discovery_messages import ADDRESSES_MAX, Founding, NodeReport, Promises
-from replidict.raft.founding import Ask, Newcomer
+from replidict.raft.founding import SILENT_ROUNDS, Ask, Newcomer
 from replidict.storage.schema import Identity
 
 FOUNDING = Founding("cluster", "b", 2, ["a:1", "b:1"], ["a", "b"], {"a:1": "a", "b:1": "b"})
@@ -59,6 +59,13 @@ def test_a_second_cluster_still_counts_while_it_is_listed_but_silent():
     run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
     assert len(run(node, ["b:1", "c:1"], first)) == 1 and node.in_conflict
     assert run(node, ["b:1"], first)[-1] == ("b:1", "one")
+
+
+def test_a_second_cluster_that_stays_silent_stops_counting():
+    node, first = newcomer(), {"b:1": NodeReport("b", "b:1", "one")}
+    run(node, ["b:1", "c:1"], first | {"c:1": NodeReport("c", "c:1", "two")})
+    last_steps = [run(node, ["b:1", "c:1"], first)[-1] for _ in range(SILENT_ROUNDS + 1)]
+    assert last_steps == [*[Ask(["b:1", "c:1"])] * SILENT_ROUNDS, ("b:1", "one")]
 
 
 def test_two_nodes_with_one_address_found_nothing():

@@ -24,6 +24,7 @@ from replidict.transport import sockets
 from tests.compat import old_release
 from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
 from tests.support.processes import Process
+from tests.support.serving import run
 from tests.support.wire import SECRET
 
 needs_unix = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
@@ -103,7 +104,7 @@ def test_a_waiting_node_says_for_whom_and_acts_like_one_without_a_leader(start, 
     wait_until(lambda: d.status().waiting_for.startswith(f"an answer from {absent} (Connection refused"), "it asks")
     wait_until(lambda: f"is waiting for an answer from {absent}" in caplog.text, "it is logged")
     assert (dict(d), d.members(), d.status().leader, d.wait_ready(0.05)) == ({}, (), None, False)
-    with pytest.raises(NotCommitted, match=f"not a member yet.*{absent}"):
+    with pytest.raises(NotCommitted, match=f"not a member yet.*{absent}.*no cluster is founded$"):
         d.set("refused", 1, ttl=5, timeout=0.5)
     with pytest.raises(ReadTimeout, match=absent):
         d.get("key", linearizable=True, timeout=0.5)
@@ -126,7 +127,9 @@ def test_leases_changes_of_the_members_and_backups_say_for_whom_the_node_waits(s
 def test_a_node_with_another_secret_has_not_answered(start):
     first, second = addresses = free_addresses(2)
     start(second, addresses, secret="another secret", voter_count=1)
-    waits_for(start(first, addresses, secret=SECRET, voter_count=1), second, "different secrets")
+    waits_for(
+        start(first, addresses, secret=SECRET, voter_count=1), f"{second} and this node were given different secrets"
+    )
 
 
 def test_a_node_counts_once_under_two_names_and_not_at_all_without_a_vote(start):
@@ -244,9 +247,23 @@ def test_two_clusters_that_meet_keep_their_data_and_get_no_new_node(start, caplo
         errors = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
         return {text.partition(": ")[0] for text in errors if "finds different clusters" in text}
 
-    waits_for(start(third, listed, voter_count=1), first, second, "joins neither")
+    waits_for(new := start(third, listed, voter_count=1), first, second, "joins neither")
     wait_until(lambda: complaining() == {first, second, third}, "all log an error")
     assert [(d["key"], len(d.members())) for d in nodes] == [(0, 1), (1, 1)]
+    nodes[1].close()  # as the error advises; its address stays in the list
+    one_cluster([nodes[0], new])
+
+
+def test_an_old_node_that_returns_after_a_recovery_is_not_taken_for_a_second_cluster(start, tmp_path, caplog):
+    survivor, old = addresses = sorted(free_addresses(2))  # the greater address calls first
+    with start(survivor, addresses, "survivor", voter_count=2) as d, start(old, addresses, voter_count=2) as other:
+        one_cluster([d, other])
+    assert run("recover", str(tmp_path / "survivor"), "--yes").returncode == 0
+    one_cluster([start(survivor, addresses, "survivor", voter_count=2)])
+    other = start(old, addresses, voter_count=2)
+    wait_until(lambda: other.status().role == "removed", "it has stopped")
+    wait_until(lambda: f"from which {survivor} was recovered" in caplog.text, "its refusal is logged")
+    assert "Decide which one to keep" not in caplog.text and "peers= of both" not in caplog.text
 
 
 def test_a_node_that_an_operator_removed_stays_out_until_it_is_emptied(start):
@@ -321,7 +338,7 @@ A, B = "127.0.0.1:7001", "127.0.0.1:7002"
         ({"discover": (f"host:{port}" for port in count(1))}, "more than 256"),
         ({"discover": B, "voter_count": 0}, "from 1 to 256"),
         ({"discover": B, "voter_count": True}, "from 1 to 256"),
-        ({"voter_count": 5}, "no effect without discover="),
+        ({"voter_count": 3}, "no effect without discover="),
     ],
 )
 def test_wrong_arguments_are_refused_before_anything_is_created(tmp_path, arguments, message):
