@@ -10,7 +10,7 @@ Invariants:
 - Overlap: if the cores of two clusters' founders share a machine that never lost its disk or shared its address, then
   one of the clusters is stillborn: it never has a majority, and all its members did lose a disk or share an address.
 - Founders: there are `voter_count` of them, with different ids, and all may vote. The proposer has never asked
-  to join.
+  to join. A node that is not one of them becomes a member only by joining.
 - Two clusters: a node that has just found two clusters asks neither of them to admit it.
 - Progress: after the last fault, all nodes become members, unless too many disks were lost.
 """
@@ -292,6 +292,8 @@ class Site:
                 raise Violation("founders", f"{host.address} had begun to join, and founds {cluster_id}")
         if self.clusters[cluster_id].members.node_ids.get(host.address) == host.node_id:
             self.entered[cluster_id][host.node_id] = host.address
+        elif host.node_id not in self.has_asked_to_join:
+            raise Violation("founders", f"{host.address} enters {cluster_id} as a founder, but is another node")
         self._check_overlap()
 
     def _check_overlap(self) -> None:

@@ -65,6 +65,13 @@ def ask_what_the_others_know() -> Replacements:
 
 
 @mutant
+def check_the_list_when_promising() -> Replacements:
+    "Rule 1. A node promises although it has learned of an address that the proposer has not asked."
+    may_promise = founding.may_promise
+    yield founding, "may_promise", lambda report, new: may_promise(replace(report, known=[], lookup_error=""), new)
+
+
+@mutant
 def count_nodes_by_id() -> Replacements:
     "Rule 1. A node that is listed under two names counts twice."
     obstacle = founding.obstacle_to_founding
@@ -122,6 +129,25 @@ def proposal_numbers_are_on_disk() -> Replacements:
 def founders_follow_the_proposer() -> Replacements:
     "Rule 4. The other founders ask to join a cluster that has no leader without them."
     yield founding, "proves_success", lambda report, proposal, later: False
+
+
+@mutant
+def founders_are_named_by_id() -> Replacements:
+    "Rule 4. A node that has lost its disk, or shares an address, is taken for the founder that had its address."
+    may_promise, founded = founding.may_promise, Newcomer._founded
+
+    def by_address(self, reports):
+        node_id = self._node_id
+        for given in self._promises.given:
+            self._node_id = given.founders.get(self._address, node_id)
+        try:
+            return founded(self, reports)
+        finally:
+            self._node_id = node_id
+
+    yield founding, "may_promise", lambda report, new: may_promise(replace(report, node_id=new.proposer), new)
+    yield founding, "has_promised", lambda answer, _, new: not isinstance(answer, str) and new in answer.promises.given
+    yield Newcomer, "_founded", by_address
 
 
 @mutant
