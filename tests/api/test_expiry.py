@@ -357,7 +357,8 @@ def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pyte
     d, looked_at = nodes[0], set()
 
     def counted(lease: HeldLease, name: str) -> Any:
-        if name == "until":
+        # The watchdog looks at all leases regularly, whatever the program does.
+        if name == "until" and not threading.current_thread().name.endswith("watchdog"):
             looked_at.add(lease.id)
         return object.__getattribute__(lease, name)
 
