@@ -9,6 +9,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import NamedTuple, NoReturn, Self, TypeVar
 
@@ -160,7 +161,7 @@ class Client:
         """
         request = self._send(make, None)
         try:
-            while not isinstance(reply := self._next(request, float("inf")), msg.DoneAnswer):
+            while not isinstance(reply := self._next(request, inf), msg.DoneAnswer):
                 assert isinstance(reply, answer)
                 yield reply
         except GeneratorExit:

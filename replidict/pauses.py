@@ -10,6 +10,7 @@ Any thread may ask for the recent pauses. There is no lock.
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from threading import get_ident
 
 from replidict.fork_hooks import in_forked_child
@@ -55,7 +56,7 @@ def seconds_paused(within: float) -> float:
         return 0.0
     # After a pause, the caller may run before the observers have recorded it.
     unrecorded = [pause for asleep in observers.values() for pause in _pause_since(asleep, now)]
-    total, counted = 0.0, float("-inf")
+    total, counted = 0.0, -inf
     for began, ended in sorted([*_pauses.copy(), *unrecorded]):
         if ended > max(now - within, counted):
             total, counted = total + ended - max(began, counted), ended

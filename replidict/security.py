@@ -36,6 +36,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
+from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from replidict.errors import ReplidictError, SecurityError, brief
@@ -135,7 +136,7 @@ class Security:
     client: ssl.SSLContext | None = field(default=None, init=False, repr=False)
     certificate_ends: float | None = field(default=None, init=False)
     """When this node's certificate expires, in seconds since the epoch, or None without TLS."""
-    _silent_until: float = field(default=float("-inf"), init=False, repr=False)
+    _silent_until: float = field(default=-inf, init=False, repr=False)
     _keys: dict[str, bytes] = field(default_factory=dict, init=False, repr=False)
     _read: _Versions = field(default=None, init=False, repr=False)
     _seen: _Versions = field(default=None, init=False, repr=False)

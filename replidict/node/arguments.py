@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice
+from math import inf
 from pathlib import Path
 from types import CoroutineType, GeneratorType
 from typing import Any
@@ -350,7 +351,7 @@ def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:
 
 def ttl_of(value: Any) -> float:
     """Check a time to live in seconds, and return it. Raises `ValueError` if it is invalid."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < float("inf"):
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < inf:
         raise ValueError(f"ttl={brief(value)}: must be a positive number of seconds")
     return float(min(value, TTL_MAX))
 

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from pathlib import Path
 from threading import get_ident
 
@@ -279,7 +280,7 @@ class Automatic(OwnThread):
         super().__init__(self._make_due, f"{OWN_THREADS}snapshots")
         self._backups, self._directory, self._retain = backups, directory / DIRECTORY, retain
         self._stopping = Latch()
-        self._not_before = float("-inf")
+        self._not_before = -inf
         self._complained = False
         remove(self._directory / UNFINISHED)
 

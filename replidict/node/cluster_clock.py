@@ -20,7 +20,7 @@ Rules:
 
 from __future__ import annotations
 
-from math import ceil, floor
+from math import ceil, floor, inf
 
 from replidict.machine import commands as cmd
 from replidict.machine.state_machine import StateMachine
@@ -133,6 +133,6 @@ class ClockKeeper:
         """Return the time at which `step` must be called next, on this node's clock."""
         engine = self._engine
         if not engine.state.is_leader or engine.transfer.target is not None or (due := self._due()) is None:
-            return float("inf")
+            return inf
         cluster_ms, received_at = self._last_sync
         return received_at + (due - cluster_ms + 0.5) / 1000

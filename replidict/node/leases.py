@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from itertools import count
-from math import ceil
+from math import ceil, inf
 from typing import TypeAlias
 
 from replidict.errors import (
@@ -79,7 +79,7 @@ class HeldLease:
 
     def __init__(self, lease: int, ttl: float, users: Users) -> None:
         self.id, self.ttl, self.users = lease, ttl, users
-        self.count_from(float("-inf"))
+        self.count_from(-inf)
         self.granted = False
         self.lost = SetOnce()
         self.why = ""
@@ -113,10 +113,10 @@ class HeldLeases:
         self._next_id = count(first).__next__
         self._dead: list[range] = []  # the ranges of the processes that are known to be dead
         self._ending: set[int] = set()  # their leases that this process has begun to end
-        self._lost_to_pause = float("-inf"), ""  # when a lease was last lost because of a pause, and the reason
+        self._lost_to_pause = -inf, ""  # when a lease was last lost because of a pause, and the reason
         self._closing = False
         self._renewing = False
-        self.due = float("inf")
+        self.due = inf
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
         """Set when a lease gains a user and now needs renewing before `due`. Any thread may set it."""
@@ -311,21 +311,21 @@ class HeldLeases:
             self.due = min([self.due, *in_use])
         if now < self.due:
             return
-        self.due = float("inf")
+        self.due = inf
         self.end_overdue()
         granted = [lease for lease in list(self._held.values()) if lease.granted]
         living = [lease for lease in granted if lease.users and now < lease.until]
-        renewal = min((lease.renewal for lease in living), default=float("inf"))
+        renewal = min((lease.renewal for lease in living), default=inf)
         if renewal <= now and not self._renewing:
             self._renew(living, now)
         if self._renewing:
-            renewal = float("inf")
+            renewal = inf
         self.due = min([renewal, *(lease.until for lease in granted if now < lease.until)])
 
     def _renew(self, leases: list[HeldLease], sent: float) -> None:
         def answered() -> None:
             self._renewing = False
-            self.due = float("-inf")
+            self.due = -inf
             if write.error is None:
                 for lease in leases:
                     self.acknowledged(lease, sent)
@@ -340,7 +340,7 @@ class HeldLeases:
         """For tests: pretend that the last renewals were sent `seconds` earlier."""
         for lease in list(self._held.values()):
             lease.count_from(lease.counts_from - seconds)
-        self.due = float("-inf")
+        self.due = -inf
 
     def on_rows_changed(self, names: Iterable[str]) -> None:
         """Check the leases whose rows have changed. `names` are the names of all changed rows."""

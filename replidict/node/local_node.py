@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
 from threading import get_ident
 from typing import Any, TypeVar
 
@@ -488,7 +489,7 @@ class Ticker(OwnThread):
     def _step_until_stopped(self) -> None:
         node, waker, gil = self._node, self._waker, self._node.gil
         poll = node.engine.poller.poll
-        check_at = float("-inf")
+        check_at = -inf
         while not self._stopping:
             self.turns += 1
             # Set this before checking for work, so that work that is queued after the check wakes this thread.

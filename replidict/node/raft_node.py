@@ -95,7 +95,7 @@ class RaftNode(LocalNode, EngineListener):
         """Called at the end of each step, to send applied entries to attached and connected processes."""
         self._background = arguments["background"]
         self._has_snapshot = False  # whether a snapshot was in progress at the end of the last full step
-        self._timers_due = self._full_step_due = float("-inf")
+        self._timers_due = self._full_step_due = -inf
         self._calls_seen = 0
         self.on_enter: Callable[[str], None] = lambda cluster_id: None
         """Called when the node becomes a member, before it connects to the others."""
@@ -232,7 +232,7 @@ class RaftNode(LocalNode, EngineListener):
         """Whether this copy includes everything that readers may have seen before this node was started."""
         return (
             self.engine.state.last_applied >= self._may_have_shown
-            or self.engine.read_index.fresh_as_of > float("-inf")
+            or self.engine.read_index.fresh_as_of > -inf
             or self.reads.ready
         )
 
@@ -340,7 +340,7 @@ class RaftNode(LocalNode, EngineListener):
         engine = self.engine
         if self.read_only is not None:
             busy = self._calls or engine.needs_full_step
-            return float("-inf") if busy else min(self._timers_due, engine.transport.due)
+            return -inf if busy else min(self._timers_due, engine.transport.due)
         self._full_step_due = due = min(self._timers_due, engine.transport.due, self.leases.due, engine.read_index.due)
         if (
             self.proposals.waiting
@@ -351,7 +351,7 @@ class RaftNode(LocalNode, EngineListener):
             or engine.needs_step
             or (self.reads.new and self.reads.waiting)
         ):
-            return float("-inf")
+            return -inf
         due = min(due, engine.replication.commit_due)
         return min(due, self.reads.next_deadline()) if self.reads.new else due
 

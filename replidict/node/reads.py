@@ -22,6 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf
 
 from replidict.errors import ReplidictError, raise_copy
 from replidict.machine.coordination import CoordinationState
@@ -80,7 +81,7 @@ class Reads:
         self.confirmed: list[tuple[int, int, list[Read]]] = []
         """Reads that wait until this copy has applied the log up to their read index. This is a heap, so the lowest
         read index comes first."""
-        self._retry_at = float("-inf")
+        self._retry_at = -inf
         self._term = 0  # the term in which the last read index arrived
         self.ahead = False
         """Whether readers already see the effect of the next entry (rule 4)."""
@@ -107,7 +108,7 @@ class Reads:
 
     def next_deadline(self) -> float:
         """Return the time at which `step` must run to retry the request for a read index."""
-        return self._retry_at if self.new else float("inf")
+        return self._retry_at if self.new else inf
 
     def step(self) -> None:
         """Request a read index for the new reads."""

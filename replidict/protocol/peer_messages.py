@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Annotated, Literal
 
 import msgspec
@@ -97,7 +98,7 @@ class AppendEntries(_Message, frozen=True, tag=3, gc=True):
     round: Number = 0
     echo: Seconds = 0.0
     """The `stamp` from the receiver's last reply."""
-    age: Seconds = float("inf")
+    age: Seconds = inf
     """How long ago a majority last confirmed the leader, in seconds on the leader's clock."""
     clock: Number = 0
     """The cluster's time in milliseconds."""

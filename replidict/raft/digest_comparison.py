@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from math import inf
 
 from replidict.errors import StorageError
 from replidict.protocol.peer_messages import DigestAt
@@ -66,8 +67,8 @@ class DigestComparison:
         # Leader:
         self.latest: DigestAt | None = None
         """The leader's own digest in the most recent comparison."""
-        self._next = float("-inf")  # when the next comparison is due
-        self._quick_at = float("-inf")  # when the digest was last cheap to compute
+        self._next = -inf  # when the next comparison is due
+        self._quick_at = -inf  # when the digest was last cheap to compute
         self._asked: dict[Peer, tuple[int, float]] = {}  # (index, time) of the last request to each peer
 
     def reset(self) -> None:
@@ -75,7 +76,7 @@ class DigestComparison:
         self._comparisons.clear()
         self._asked.clear()
         self.latest = self.wanted = self.answer = None
-        self._next = float("-inf")
+        self._next = -inf
         self.differing = frozenset()
 
     # -- leader -------------------------------------------------------------------------------------------------------
@@ -96,7 +97,7 @@ class DigestComparison:
             for peer in state.peers.values():
                 # Force a heartbeat, so that this step requests the peer's digest. Once the peer has applied later
                 # entries, it can't compute the digest at this index any more.
-                peer.sent_at = float("-inf")
+                peer.sent_at = -inf
             self._record(mine.index, state.address, mine.digest)
         if self.differing:
             self.differing &= state.peers.keys()

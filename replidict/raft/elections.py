@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from math import inf
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.logging_thread import Logger
@@ -52,10 +53,10 @@ class Elections:
         self._on_role_change = on_role_change
         self._votes: set[str] = set()
         self._asked = (False, 0)  # the election that `_votes` belong to: (is a pre-vote, proposed term)
-        self._heard_leader_at = state.clock() if self._has_others() else float("-inf")
+        self._heard_leader_at = state.clock() if self._has_others() else -inf
         self._led_at: float | None = None
-        self._abstain_until = float("-inf")
-        self._hurried_until = float("-inf")
+        self._abstain_until = -inf
+        self._hurried_until = -inf
         self._deadline = state.clock()
         if self._has_others():
             self._restart_timer()
@@ -116,7 +117,7 @@ class Elections:
         """Restart the election timer, because a message from the current leader has arrived."""
         state = self._state
         self._heard_leader_at = self._led_at = now = state.clock()
-        self._hurried_until = float("-inf")
+        self._hurried_until = -inf
         self._deadline = now + state.options.election_timeout * (1 + state.rng.random())
 
     def leader_died(self) -> None:
@@ -125,7 +126,7 @@ class Elections:
         now = state.clock()
         logger.info("%s: the process of %s, which led term %d, has ended", state.address, state.leader, state.term)
         self.step_down(state.term)
-        self._heard_leader_at = float("-inf")
+        self._heard_leader_at = -inf
         self._hurried_until = now + state.options.election_timeout
         self._deadline = now + state.options.heartbeat / 2 * state.rng.random()
 
@@ -335,7 +336,7 @@ class Superseded:
 
     def __init__(self, state: RaftState, elections: Elections) -> None:
         self._state, self._elections = state, elections
-        self._notified_at = self._since = float("-inf")
+        self._notified_at = self._since = -inf
 
     def on_notice(self, notice: SupersedeRequest) -> None:
         """Handle a notice from the founder of the new cluster.

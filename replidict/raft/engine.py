@@ -20,6 +20,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
+from math import inf
 from pathlib import Path
 from typing import Any, cast
 
@@ -456,7 +457,7 @@ class Engine(SyncObj):
             # member connects to it to report the conflict again.
             raise StorageError(f"{self.store.name}: {text}{leave_note(self.state.directory, text)}")
         if members.index == 0 and not self.log.last_index:
-            self.elections.abstain(until=float("inf"))
+            self.elections.abstain(until=inf)
             self.elections.step_down(self.state.term)  # ignore votes that are still in flight
 
 

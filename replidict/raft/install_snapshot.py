@@ -25,6 +25,7 @@ import logging
 import sqlite3
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import BinaryIO
 
@@ -85,7 +86,7 @@ class InstallSnapshot:
         self._checked = False  # whether the leader has checked the rows of the current snapshot
         self._suspect = False  # whether it must check those of the next one (rule 6)
         self._file: BinaryIO | None = None
-        self._retry_at = float("-inf")  # when to try again after a failure
+        self._retry_at = -inf  # when to try again after a failure
         self._incoming: _Incoming | None = None
         # The leader and the latest piece that it sent. Set only while waiting to retry after an I/O error (rule 5).
         self._postponed: tuple[Peer, SnapshotPiece] | None = None

@@ -23,6 +23,7 @@ Rules:
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol.peer_messages import (
@@ -51,8 +52,8 @@ class ReadIndex:
         self._state, self._outbox, self._elections, self._replication = state, outbox, elections, replication
         self._rounds = QuorumRounds(state)
         self._term = 0  # the term to which `_rounds` belongs
-        self._all_asked_at = float("-inf")
-        self.due = float("inf")
+        self._all_asked_at = -inf
+        self.due = inf
         """The time, on this node's clock, at which to ask all members that have not answered the current round."""
         self.new: list[Answer] = []
         """The callbacks of reads that are waiting for the next round to begin."""
@@ -61,14 +62,14 @@ class ReadIndex:
         self.served = 0
         """How often this node has helped with a read on another member."""
         self._lease_ended_in = 0  # the last term in which this node told a follower to start an election
-        self.lease_until = float("-inf")
+        self.lease_until = -inf
         """Until this time on this node's clock, no other leader can be elected, so reads on this leader need no
         round."""
-        self.fresh_as_of = float("-inf")
+        self.fresh_as_of = -inf
         """This copy includes everything that was committed up to this time, on this node's clock."""
         # The leader's last known commit index, and a time on this node's clock. A copy that has applied the log up to
         # this index includes everything that was committed before that time.
-        self._latest = (0, float("-inf"))
+        self._latest = (0, -inf)
 
     def ask(self, answer: Answer) -> None:
         """Call `answer`, now or later, with the index that a linearizable read must wait for."""
@@ -81,7 +82,7 @@ class ReadIndex:
         """Begin one round for all new reads. If this node has lost leadership, pending reads get None."""
         state = self._state
         if (not state.is_leader or state.term != self._term) and self.unconfirmed:
-            waiting, self.unconfirmed, self.due = self.unconfirmed, [], float("inf")
+            waiting, self.unconfirmed, self.due = self.unconfirmed, [], inf
             for _, _, answer in waiting:
                 answer(None)
         self.note_time()
@@ -154,7 +155,7 @@ class ReadIndex:
         """Pass the read index to each read whose round has been confirmed by a majority."""
         while self.unconfirmed and self.unconfirmed[0][0] <= self._rounds.confirmed:
             _, index, answer = self.unconfirmed.pop(0)
-            self.due = self._state.clock() + ASK_ALL_AFTER if self.unconfirmed else float("inf")
+            self.due = self._state.clock() + ASK_ALL_AFTER if self.unconfirmed else inf
             answer(index)
 
     # -- followers --------------------------------------------------------------------------------------------------
@@ -187,7 +188,7 @@ class ReadIndex:
         """Stop using the lease for the rest of this term. Called before this node tells a follower to start an election
         (thesis 6.4.1)."""
         self._lease_ended_in = self._state.term
-        self.lease_until = float("-inf")
+        self.lease_until = -inf
 
     def on_leader_message(self, message: AppendEntries) -> None:
         """Follower: work out how recent this copy will be once it has applied the log up to the message's commit index.
@@ -203,16 +204,16 @@ class ReadIndex:
     def note_time(self) -> None:
         """Update `lease_until` and `fresh_as_of`, which other threads read."""
         state = self._state
-        self.lease_until = float("-inf")
+        self.lease_until = -inf
         if state.role is not LEADER:
             index, since = self._latest
-            self.fresh_as_of = since if state.last_applied >= index else float("-inf")
+            self.fresh_as_of = since if state.last_applied >= index else -inf
         elif not state.committed_in_term or state.last_applied < state.commit_index:
-            self.fresh_as_of = float("-inf")
+            self.fresh_as_of = -inf
         elif state.configurations.current.voters == {state.address}:
-            self.lease_until = self.fresh_as_of = float("inf")
+            self.lease_until = self.fresh_as_of = inf
         else:
-            confirmed = self._rounds.confirmed_at if state.term == self._term else float("-inf")
+            confirmed = self._rounds.confirmed_at if state.term == self._term else -inf
             self.fresh_as_of = fresh = max(confirmed, self._replication.rounds.confirmed_at)
             if fresh > self._latest[1]:
                 self._latest = (state.commit_index, fresh)  # remains valid after this node steps down

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 from replidict.errors import StorageError
 from replidict.logging_thread import Logger
@@ -74,15 +75,15 @@ class Replication:
         self._digest_comparison.reset()
         # `send` computes these values once for all followers: the time on this node's clock, the age of the last
         # confirmed round, and the cluster's time.
-        self._header_fields = float("-inf"), 0.0, 0
-        self.commit_due = float("inf")
+        self._header_fields = -inf, 0.0, 0
+        self.commit_due = inf
         """When the next `CommitTo` is due, on this node's clock."""
 
     def next_heartbeat(self) -> float:
         """Return the time, on this node's clock, at which the next heartbeat is due if nothing else is sent."""
         state = self._state
         if not state.is_leader or not state.peers:
-            return float("inf")
+            return inf
         return min([peer.sent_at for peer in state.peers.values()]) + state.options.heartbeat
 
     def send(self) -> None:
@@ -104,12 +105,12 @@ class Replication:
         double their work.
         """
         state = self._state
-        self.commit_due = float("inf")
+        self.commit_due = inf
         now, committed = state.clock(), state.commit_index
         for peer in state.peers.values():
             index = committed if committed < peer.next_index else peer.next_index - 1
             if index <= peer.commit_sent or not peer.connected or peer.probing:
-                peer.commit_due = float("inf")
+                peer.commit_due = inf
                 continue
             if not now - 2 * COMMIT_DELAY < peer.commit_due < now + COMMIT_DELAY:
                 # If this is far overdue, an entry has taken long to apply. The writes that have queued up meanwhile go
@@ -166,7 +167,7 @@ class Replication:
             if now - rounds.began_at >= state.options.heartbeat / 4:
                 rounds.begin(now)
                 self._disk_full = not state.has_room()
-            age = now - rounds.confirmed_at if state.committed_in_term else float("inf")
+            age = now - rounds.confirmed_at if state.committed_in_term else inf
             self._header_fields = now, age, state.listener.time_for_followers()
         _, age, time = self._header_fields
         latest, told = digest_comparison.latest, peer.digest
@@ -277,7 +278,7 @@ class Follower:
             digest_comparison,
         )
         self._verified = (0, 0)  # (term, index): the log matches that term's leader's log up to that index
-        self._reassured_at = float("-inf")  # when the last empty acknowledgement was sent (rule 3)
+        self._reassured_at = -inf  # when the last empty acknowledgement was sent (rule 3)
 
     def on_append_entries(self, peer: Peer, message: AppendEntries) -> None:
         """Append the leader's entries and answer (figure 2, AppendEntries)."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
+from math import inf
 from pathlib import Path
 from typing import Self
 
@@ -52,7 +53,7 @@ class Peer:
         self.connected = False
         # The number of connections made so far. Whenever it increases, messages may have been lost.
         self.connections = 0
-        self.heard_at = float("-inf")  # when the leader last heard from the peer, on this node's clock
+        self.heard_at = -inf  # when the leader last heard from the peer, on this node's clock
         self.stamp = 0.0  # when the peer sent its last answer, on the peer's own clock
         self.fitness: Fitness | None = None  # from the peer's last answer to this node as the leader
         self.process = Process("")  # the process that is connected, or was connected last
@@ -87,11 +88,11 @@ class Peer:
         self.match_index = self.highest_sent = 0
         self.next_index = next_index
         self.heard_at = now
-        self.sent_at = float("-inf")
-        self.commit_due = float("inf")  # the time on this node's clock at which to send the peer the commit index
+        self.sent_at = -inf
+        self.commit_due = inf  # the time on this node's clock at which to send the peer the commit index
         self.wants_commit = 0  # a caller on the peer is waiting for this index to be committed
         self.commit_sent = 0  # the last commit index sent to the peer
-        self.catching_up = (0, float("-inf"))  # (target index, start time) of a learner's catch-up round
+        self.catching_up = (0, -inf)  # (target index, start time) of a learner's catch-up round
         self.disk_full = False
         self.digest: DigestAt | None = None  # the last digest that the peer reported
         self.snapshot_sending: str | None = None
@@ -393,11 +394,11 @@ class QuorumRounds:
         """The highest round that each peer has answered. Has no entry for a peer that has not answered any."""
         self.number = 0
         """The number of the most recent round."""
-        self.began_at = float("-inf")
+        self.began_at = -inf
         """When the most recent round began, on this node's clock; `-inf` if none has begun since `reset`."""
         self.confirmed = 0
         """The most recent round that a majority has answered."""
-        self.confirmed_at = float("-inf")
+        self.confirmed_at = -inf
         """When the round `confirmed` began, on this node's clock; `-inf` if none was confirmed since `reset`."""
         self.quickest: frozenset[str] = frozenset()
         """The voters whose answers made up the majority for round `confirmed`."""
@@ -407,7 +408,7 @@ class QuorumRounds:
         self._open.clear()
         self.answered.clear()
         self.quickest = frozenset()
-        self.began_at = self.confirmed_at = float("-inf")
+        self.began_at = self.confirmed_at = -inf
 
     def begin(self, now: float) -> int:
         """Begin a round, and return its number."""

@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from math import inf
 from operator import attrgetter
 from pathlib import Path
 from queue import SimpleQueue
@@ -144,7 +145,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         if self._relay is not None:
             self._relay.is_fully_labelled = node.machine.is_fully_labelled
         self._order = count(1)
-        self._accept_again = float("inf")
+        self._accept_again = inf
         self._watch()
         node.after_step += (self.step,)
 
@@ -267,7 +268,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         """Send newly applied entries to the processes, and handle those that have disconnected."""
         now = self._node.engine.clock()
         if now >= self._accept_again:
-            self._accept_again = float("inf")
+            self._accept_again = inf
             self._watch()
         if self._processes:
             self._handle_disconnects()

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 
 from typing_extensions import override
@@ -139,7 +140,7 @@ class SharedNode(CopyHost):
         self._starting: NodeStart | None = None
         self._in_program: NodeInProgram | None = None
         self._offers: dict[str, Offer] = {}  # by the name of the argument
-        self._start_at = float("-inf")
+        self._start_at = -inf
         self._node_pid: int | None = None
         self.cluster = self.backups = SharedAdmin(self.node, self._timeout)
 

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -261,7 +262,7 @@ class Forecast:
 
     def __init__(self) -> None:
         self._hours: deque[tuple[float, int]] = deque()  # (time, free bytes) for each hour of the last day
-        self._silent_until = float("-inf")
+        self._silent_until = -inf
 
     def warning(self, now: float, room: int) -> str | None:
         """Return a warning if it is time to log one, or None. `now` is the time in seconds, and `room` is how many

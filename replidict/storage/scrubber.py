@@ -32,6 +32,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +92,7 @@ class Scrubber:
         self._size = 0  # bytes read in this piece
         self._until = 0.0  # when this piece must end
         self._began = clock()
-        self._due = self._began + PASS_INTERVAL if rate else float("inf")
+        self._due = self._began + PASS_INTERVAL if rate else inf
         self._begin(0)
         if rate:
             store.table.on_moved = self._follow

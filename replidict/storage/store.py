@@ -19,6 +19,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 
 import msgspec
@@ -80,7 +81,7 @@ class Store:
         """Whether the disk had so little free space when it was last measured that a write may need the ballast."""
         self._ballast_bytes = 0  # how large the ballast should be
         self._writing = self._ballast_released = False
-        self._unmeasured = float("inf")
+        self._unmeasured = inf
         """How many bytes may be written before the free space is measured again. Negative if part of the reserve is in
         use."""
         self.room: int | None = None
@@ -369,7 +370,7 @@ class Store:
     def rescue(self, commit_index: int) -> None:
         """Move everything into the database file, after the files were lost. If that file still exists somewhere, it is
         then complete without its write-ahead log. Raises `StorageError`."""
-        self._file, self.room, self._unmeasured, self._nearly_full = None, None, float("inf"), False
+        self._file, self.room, self._unmeasured, self._nearly_full = None, None, inf, False
         open_files, self._open_files = self._open_files, None
         try:
             self.commit(commit_index)
@@ -425,7 +426,7 @@ class Store:
                 # Changes that are not in the state table yet must still be written twice (see `directory.room`).
                 room = free - 2 * self.table.bytes_behind
                 self._adjust_ballast(self._file)
-        self.room, left = room, float("inf") if room is None else room
+        self.room, left = room, inf if room is None else room
         self._unmeasured = min(left, directory.MEASURE_EVERY)
         return left
 

@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import lru_cache
+from math import inf
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -134,7 +135,7 @@ class Clients:
         elif self.on_request is None:
             self._disconnect_with_error(client.connection, "this node is not ready yet: try again")
         else:
-            begin_by = now + request.timeout if request.timeout else float("inf")
+            begin_by = now + request.timeout if request.timeout else inf
             client.under_way[request.id] = PendingRequest(request, size, begin_by)
             self._bytes += size
             client.since = now

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any
 
 from pysyncobj.node import Node
@@ -58,7 +59,7 @@ class Pair:
         self.coming: SocketConnection | None = None
         """A connection that the peer has opened and this side has accepted. It is not used until the
         peer's ping arrives."""
-        self.due = float("-inf")
+        self.due = -inf
         """When this side may connect again."""
         self.lookup: CallInThread[list[Target]] | None = None
         self.looked_up_since = now
@@ -68,7 +69,7 @@ class Pair:
         self._turned_at = now  # when `live` was last opened or lost
         self._logged: set[str] = set()  # the kinds of failures logged since the last connection
         self._met = False  # whether the peer has ever connected
-        self._missed_since = float("inf")
+        self._missed_since = inf
 
     def should_call(self, now: float) -> bool:
         """Whether this side should connect now (rule 1)."""
@@ -91,7 +92,7 @@ class Pair:
         self.live, self.calling, self.coming, self._turned_at = connection, None, None, now
         self.targets, self._pause = [], PAUSE_FIRST
         self._logged.clear()
-        self._met, self._missed_since = True, float("inf")
+        self._met, self._missed_since = True, inf
 
     def lost(self, now: float) -> bool:
         """Record that the connection was lost. Returns whether it had lasted for less than `MISSED_CALL` seconds."""

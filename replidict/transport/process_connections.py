@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 
 from pysyncobj.poller import Poller
 
@@ -126,7 +127,7 @@ class TcpDialer:
             self._security.read_if_replaced()
         me = NodeIdentity("", "", "", keeps_copy=True)
         session = WireSession(me, self._security, b"", called=address, max_frame_bytes=FRAME_MAX)
-        connection = SocketConnection(sock, session, host, address, deadline=float("inf"))
+        connection = SocketConnection(sock, session, host, address, deadline=inf)
         self._traffic.add(connection)
         return OutgoingConnection(self._traffic, connection, on_message)
 

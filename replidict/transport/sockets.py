@@ -8,6 +8,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import Any
 
 from pysyncobj.node import Node
@@ -187,7 +188,7 @@ class Listener:
         log_throttle: LogThrottle,
     ) -> None:
         self._poller, self._clock, self._on_call, self._log_throttle = poller, clock, on_call, log_throttle
-        self._again = float("inf")
+        self._again = inf
         self._sockets = {sock.fileno(): sock for sock in listening(address, listen)}
         if listen is None:
             _warn_if_only_here(address, [sock.getsockname()[0] for sock in self._sockets.values()])
@@ -196,12 +197,12 @@ class Listener:
     def tick(self, now: float) -> None:
         """Resume accepting connections `ACCEPT_PAUSE` seconds after running out of file descriptors."""
         if now >= self._again:
-            self._again = float("inf")
+            self._again = inf
             self._watch()
 
     def close(self) -> None:
         """Stop listening."""
-        self._again = float("inf")
+        self._again = inf
         for fd, sock in self._sockets.items():
             self._poller.unsubscribe(fd)
             sock.close()

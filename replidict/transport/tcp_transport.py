@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
+from math import inf
 from typing import Any, Protocol
 
 from pysyncobj.node import Node
@@ -156,7 +157,7 @@ class TcpTransport(Transport):
         )
         self.on_process: Callable[[ProcessConnection], None] = ProcessConnection.close
         """Called when a connected process has authenticated. It must either serve or close the connection."""
-        self.due = self._wake = float("-inf")
+        self.due = self._wake = -inf
         self._destroyed = self._has_left = False
         self._cut = frozenset[str]()
         for node in other_nodes:
@@ -170,7 +171,7 @@ class TcpTransport(Transport):
         """Accept connections from a node, and connect to it if this side is the initiator (see `dialing`)."""
         if not self._has_left and node.id != self._me.address and node.id not in self._peers:
             self._peers[node.id] = Pair(self._me.address, node, self._clock())
-            self._tick_by(float("-inf"))
+            self._tick_by(-inf)
 
     @override
     def dropNode(self, node: Node) -> None:
@@ -207,7 +208,7 @@ class TcpTransport(Transport):
                 self.close_peer(peer.node)
                 if peer.calling is not None:
                     self._traffic.fail(peer.calling, "dropped", "it is cut off")
-        self._tick_by(float("-inf"))
+        self._tick_by(-inf)
 
     def post(self, address: str, message: Message) -> bool:
         """Send a message to a peer, or queue it. Returns False if there is no connection, the send queue is full, the
@@ -230,7 +231,7 @@ class TcpTransport(Transport):
         peer = self._peers.get(node.id)
         if peer is not None and peer.live is None and node.id not in self._cut and not self._destroyed:
             self._dialing.probe(node.id)
-            self.due = float("-inf")
+            self.due = -inf
 
     def tick(self, now: float) -> None:
         """Close failed connections, connect to peers, send pings, and check timeouts."""
@@ -285,7 +286,7 @@ class TcpTransport(Transport):
         for connection in list(self._connections.values()):
             self._traffic.fail(connection, "dropped", "this node is closing")
         self._close_failed()
-        self.due = self._wake = float("inf")
+        self.due = self._wake = inf
         self._dialing.close()
 
     # -- connections ------------------------------------------------------------------------------------------------
@@ -401,7 +402,7 @@ class TcpTransport(Transport):
 
     def _ended(self, connection: SocketConnection, code: str, text: str, by_peer: bool) -> None:
         """Handle a failed connection: log the reason, and schedule the next attempt to connect."""
-        self.due = float("-inf")  # make `tick` run soon, because it closes the connection
+        self.due = -inf  # make `tick` run soon, because it closes the connection
         self._forget(connection)
         if code == "identity" and by_peer and connection.session.proven and connection.session.peer is not None:
             self._engine.on_identity_conflict(connection.session.peer.address)
@@ -525,7 +526,7 @@ class NoTransport(Transport):
     """Sends and receives nothing."""
 
     certificate_ends: float | None = None
-    due = float("inf")
+    due = inf
 
     def post(self, address: str, message: Any) -> bool:
         """Return False: there are no peers."""

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from itertools import count
+from math import inf
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -507,7 +508,7 @@ class Machine:
         now = self.cluster.loop.now
         if self._inbox:
             self._schedule_at(now)
-        elif (due := self.node.idle_until()) == float("-inf"):
+        elif (due := self.node.idle_until()) == -inf:
             # A node that always requests its next step immediately must not freeze simulated time.
             pause = 0.0 if self._idle_steps < SPIN else min(0.01, 0.0005 * (self._idle_steps - SPIN))
             self.cluster.counters["spins"] += self._idle_steps == SPIN

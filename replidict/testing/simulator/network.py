@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from math import inf
 from typing import Any, Literal, NamedTuple, Protocol
 
 from pysyncobj.node import Node
@@ -371,7 +372,7 @@ class Network:
         channel.bytes += len(data)
         now = self.loop.now + self.ends[sender].lag
         begins = max(channel.busy_until, now)
-        channel.busy_until = begins + len(data) / self.bandwidth.get((sender, receiver), float("inf"))
+        channel.busy_until = begins + len(data) / self.bandwidth.get((sender, receiver), inf)
         delay = self._delay(sender, receiver)
         channel.last_arrival = at = max(channel.last_arrival, channel.busy_until + delay)
         self.loop.at(at, partial(self._arrive, connection, receiver, channel.sent, kind, data))
@@ -411,7 +412,7 @@ class SimulatedTransport(Transport):
     """Implements PySyncObj's `Transport` for one node on the simulated network."""
 
     certificate_ends: float | None = None
-    due = float("inf")
+    due = inf
 
     def __init__(
         self, network: Network, address: str, hello: SimulatedHello, on_send: Callable[[str, Message], None],
