@@ -231,8 +231,7 @@ class Engine(SyncObj):
             last = wanted
         if index >= last:
             return
-        entries = state.log.entries_from(index + 1, APPLY_BYTES)[: last - index]
-        for entry in entries:
+        for entry in state.log.entries_from(index + 1, APPLY_BYTES, last):
             outcome = machine.apply(entry.index, entry.command)
             index = state.last_applied = entry.index
             if outcome is not None:

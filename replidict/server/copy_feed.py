@@ -293,7 +293,7 @@ class CopyFeed(ABC, Generic[Served]):
         processes usually need the same one."""
         applied = self._node.engine.state.last_applied
         if self._entries[0] != first or self._entries[1] < applied:
-            entries = self._node.store.log.entries_from(first, CHUNK_BYTES)[: applied - first + 1]
+            entries = self._node.store.log.entries_from(first, CHUNK_BYTES, applied)
             body = msg.encode(msg.Entries(first, [entry.command for entry in entries]))
             self._entries = first, first + len(entries) - 1, body
         return self._entries[2]

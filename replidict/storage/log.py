@@ -91,18 +91,20 @@ class CachedLog:
         first = self._memory[0].index if self._memory else self.last_index + 1
         return self._memory[index - first] if index >= first else None
 
-    def entries_from(self, index: int, max_bytes: int) -> list[Entry]:
-        """Return the entries from `index` on, or as many of them as fit into `max_bytes`. If there are any, at least
-        one is returned, even if it is larger. If entries must be read from SQLite, a call may return fewer."""
-        last = self.last_index
+    def entries_from(self, index: int, max_bytes: int, last: int | None = None) -> list[Entry]:
+        """Return the entries from `index` to `last` (by default `last_index`), or as many of them as fit into
+        `max_bytes`. If there are any, at least one is returned, even if it is larger. If entries must be read from
+        SQLite, a call may return fewer."""
+        if last is None:
+            last = self.last_index
         if index > last:
             return []
         first = self._memory[0].index if self._memory else last + 1
         if index < first:
-            return self._read(index, min(first, index + ROWS_AT_ONCE) - 1, max_bytes)
+            return self._read(index, min(last, first - 1, index + ROWS_AT_ONCE - 1), max_bytes)
         if index == last:
-            return self._memory[-1:]
-        return _fitting(map(self._memory.__getitem__, range(index - first, len(self._memory))), max_bytes)
+            return [self._memory[index - first]]
+        return _fitting(map(self._memory.__getitem__, range(index - first, last - first + 1)), max_bytes)
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries to the log."""
