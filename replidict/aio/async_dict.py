@@ -49,6 +49,7 @@ from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, r
 from replidict.node.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.node.backups import Backup
 from replidict.node.keyspace import warn_of_pattern
+from replidict.node.operations import ANY_REVISION
 from replidict.node.waiting import Arguments, Returned, Waiter, is_loading
 from replidict.status import LockInfo, Member, Status
 
@@ -369,7 +370,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             self._core.operations.increment, key, by, default, self._core.seconds(timeout), ttl
         )
 
-    async def delete(self, key: K, *, revision: int | None = None, timeout: float | None = None) -> bool:
+    async def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: float | None = None) -> bool:
         """Remove a key, and return whether it was removed. With `revision`, the key must be at that revision.
 
         Cancelling the call does not cancel the write.

@@ -79,7 +79,7 @@ from replidict.node.arguments import (
 from replidict.node.backups import Backup
 from replidict.node.key_ranges import with_deadline, with_deadlines
 from replidict.node.keyspace import warn_of_pattern
-from replidict.node.operations import PLAIN
+from replidict.node.operations import ANY_REVISION, PLAIN
 from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.options import NO_NETWORK, Options
 from replidict.paths import expand_home
@@ -938,13 +938,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     # -- the methods of `dict` -------------------------------------------------------------------------------------
 
-    def delete(self, key: K, *, revision: int | None = None, timeout: float | None = None) -> bool:
+    def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: float | None = None) -> bool:
         """Remove a key without reading its value.
 
         Args:
             key: The key.
-            revision: Remove the key only if its value was written at this revision. With None, the key is removed
-                whatever its revision is.
+            revision: Remove the key only if its value was written at this revision. By default, the key is removed
+                whatever its revision is. None, the result of a `set_if` that failed, is invalid.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
         Returns:

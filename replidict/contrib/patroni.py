@@ -306,6 +306,8 @@ class ReplidictDCS(AbstractDCS):
 
     @override
     def delete_sync_state(self, version: int | None = None) -> bool:
+        if version is None:
+            return self._call(lambda d, left: d.delete(self.sync_path, timeout=left()))
         return self._call(lambda d, left: d.delete(self.sync_path, revision=version, timeout=left()))
 
     @override

@@ -204,6 +204,9 @@ class Modifiers(NamedTuple):
 
 PLAIN = Modifiers()
 
+ANY_REVISION: Any = object()
+"""Makes a delete unconditional. None must not do that, because `set_if` returns None if the key is somebody else's."""
+
 
 def fenced(operation: Keyed | cmd.Expiring | cmd.Transact, fence: tuple[str, int] | None) -> cmd.Operation:
     """Return the operation. With a `fence`, wrap it so that it is applied only if that lock is still held."""
@@ -306,14 +309,13 @@ class Operations(Generic[K, V]):
         result = yield from waiter.write(prepared, seconds)
         return result if isinstance(result, int) else None
 
-    def delete(self, waiter: Waiter, key: K, revision: int | None, seconds: float) -> Steps[bool]:
-        """Remove a key. If `revision` is not None, its value must have this revision. Returns whether it was
-        removed."""
+    def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
+        """Remove a key if its value has this revision, which may be `ANY_REVISION`. Returns whether it was removed."""
         encoded = self._keyspace.encode_lookup(key)
-        revision = None if revision is None else _revision_of(revision)
+        wanted = None if revision is ANY_REVISION else _revision_of(revision)
         if encoded is None:
             return False
-        operation = cmd.Delete(encoded) if revision is None else cmd.Remove(encoded, revision)
+        operation = cmd.Delete(encoded) if wanted is None else cmd.Remove(encoded, wanted)
         return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
 
     def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:

@@ -32,7 +32,7 @@ from replidict.node.key_ranges import keys_in_order
 from replidict.node.keyspace import Keyspace
 from replidict.node.leases import milliseconds
 from replidict.node.local_node import LocalNode
-from replidict.node.operations import PLAIN, Modifiers, Operations
+from replidict.node.operations import ANY_REVISION, PLAIN, Modifiers, Operations
 from replidict.node.queues import adopting, change_job, jobs_of
 from replidict.node.raft_node import RaftNode
 from replidict.node.reads import confirm
@@ -338,7 +338,7 @@ class RequestHandler:
             case msg.IncrementRequest():
                 return self._increment(request, left)
             case msg.DeleteRequest() | msg.DeleteIfRequest():
-                revision = request.revision if isinstance(request, msg.DeleteIfRequest) else None
+                revision = request.revision if isinstance(request, msg.DeleteIfRequest) else ANY_REVISION
                 return msg.ConditionAnswer(
                     request.id, run(self._node, self._operations.delete, decode_key(request.key), revision, left)
                 )

@@ -51,6 +51,15 @@ def test_delete_with_a_revision(any_dict):
     assert d.delete("k", revision=second) is False
 
 
+def test_a_failed_set_if_deletes_nothing(d):
+    """Its result, None, is not taken for no condition, which would remove somebody else's key."""
+    d["owner"] = "other"
+    mine = d.set_if("owner", "me", revision=None)
+    with pytest.raises(ValueError, match="revision=None: must be a revision"):
+        d.delete("owner", revision=mine)
+    assert d == {"owner": "other"}
+
+
 @pytest.mark.parametrize("wrong", [True, False, -1, "1", 1.0, 2**63, ("a", 1)])
 def test_an_invalid_revision_is_refused(d, wrong):
     """It is never taken for 1, or for no condition."""

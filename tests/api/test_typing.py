@@ -42,6 +42,7 @@ assert_type(d.delete("a", timeout=1), bool)
 assert_type(d.set("a", 1), int)
 assert_type(d.set_if("a", 1, revision=None), int | None)
 d.set_if("a", 1)  # wrong
+d.delete("a", revision=d.set_if("a", 1, revision=None))  # wrong
 assert_type(d.scan(), list[tuple[str, int]])
 assert_type(d.scan(versioned=True), list[tuple[str, Versioned[int]]])
 assert_type(d.aio.scan(versioned=True), list[tuple[str, Versioned[int]]])

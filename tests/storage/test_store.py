@@ -409,8 +409,8 @@ def test_applied_entries_leave_memory_and_are_read_from_disk(tmp_path: Path, mon
             found += one.log.entries_from(len(found) + 1, 50_000)
         assert found == entries
         for index in (1, len(entries) - 3):
-            for count in range(3):
-                assert one.log.entries_from(index, 50_000, index + count - 1) == entries[index - 1 :][:count]
+            for length in range(3):
+                assert one.log.entries_from(index, 50_000, index + length - 1) == entries[index - 1 :][:length]
         assert one.log.term_at(1) == 1
         assert sum(len(entry.command) for entry in one.log.entries_from(1, 50_000)) <= 50_000
 
