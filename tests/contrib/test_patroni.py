@@ -132,6 +132,7 @@ def test_writes_with_an_old_version_fail(client):
     assert a.write_sync_state("b", None, 0, first.version) is None
     assert not a.delete_sync_state(first.version) and a.get_cluster().sync == second
     assert a.delete_sync_state(second.version) and a.get_cluster().sync.is_empty
+    assert a.write_sync_state("a", None, 0) and a.delete_sync_state() and a.get_cluster().sync.is_empty
 
     for write, key in ((a.set_config_value, "config"), (a.set_failover_value, "failover")):
         assert write("{}")

@@ -320,11 +320,11 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     wait_until(lambda: voters(anew) == [founder], "it is alone")
     denied: list[str] = []
     engine = host_of(anew).node.engine
-    hear = engine.on_identity_conflict
+    on_conflict = engine.on_identity_conflict
     engine.on_identity_conflict = denied.append  # type: ignore[method-assign, assignment]
     with joining(tmp_path, away, anew):
         wait_until(lambda: away in denied, "the conflict is reported")
-    hear(away)
+    on_conflict(away)
     anew.set("key", "goes on", timeout=30)
 
 

@@ -127,13 +127,13 @@ def test_a_read_does_not_wait_for_a_silent_follower() -> None:
         node, asked = leader.node, list[str]()
 
         def read(silent: str | None = None) -> float:
-            def hear(sender: str, receiver: str, message: Message) -> bool:
+            def passes(sender: str, receiver: str, message: Message) -> bool:
                 if isinstance(message, ConfirmLeader):
                     asked.append(receiver)
                 return sender != silent
 
             asked.clear()
-            cluster.network.filter = hear
+            cluster.network.filter = passes
             answered, began = list[float](), cluster.loop.now
             node.reads.submit(Read(lambda: answered.append(cluster.loop.now)))
             until(cluster, lambda: bool(answered), "the read is answered")

@@ -82,7 +82,7 @@ class Follower:
         for peer in self.engine.peers.values():
             self.engine._SyncObj__onNodeConnected(peer.node)
 
-    def hear(self, message: Any) -> list[Any]:
+    def receive(self, message: Any) -> list[Any]:
         """Handle a message from the leader, and return the answers."""
         self.sent.clear()
         self.engine.on_message("b:1", message)
@@ -102,7 +102,7 @@ class Follower:
     def get(self, pieces: list[SnapshotPiece]) -> Any:
         """Handle the pieces of a snapshot, and return the answer that is sent after the check."""
         for piece in pieces:
-            self.hear(piece)
+            self.receive(piece)
         return self.settle()
 
     @property
@@ -172,10 +172,10 @@ def test_pieces_in_order_become_the_state(source: Source, tmp_path: Path) -> Non
     with follower(tmp_path / "f") as one:
         *first, last = source.pieces()
         for piece in first:
-            (answer,) = replies(one.hear(piece))
+            (answer,) = replies(one.receive(piece))
             assert (answer.offset, answer.installed) == (piece.offset + len(piece.data), False)
             assert one.content == {}
-        one.hear(last)
+        one.receive(last)
         answer = one.settle()
         assert answer.installed and answer.last_index == source.made[0].index
         assert one.content == source.contents[0]
@@ -190,13 +190,13 @@ def test_pieces_repeated_and_out_of_order(source: Source, tmp_path: Path) -> Non
     with follower(tmp_path / "f") as one:
         pieces = source.pieces()
         for number, piece in enumerate(pieces[:-2]):
-            one.hear(piece)
+            one.receive(piece)
             for wrong in (pieces[0], piece, pieces[number + 2]):
-                (answer,) = replies(one.hear(wrong))
+                (answer,) = replies(one.receive(wrong))
                 assert answer.offset == piece.offset + len(piece.data)
-        one.hear(pieces[-2])
-        one.hear(pieces[-1])
-        one.hear(pieces[-1])
+        one.receive(pieces[-2])
+        one.receive(pieces[-1])
+        one.receive(pieces[-1])
         assert one.settle().installed
         assert one.content == source.contents[0]
 
@@ -206,11 +206,11 @@ def test_an_interrupted_transfer_begins_anew(source: Source, tmp_path: Path) -> 
     it."""
     with follower(tmp_path / "f") as one:
         for piece in source.pieces()[:2]:
-            one.hear(piece)
+            one.receive(piece)
     with follower(tmp_path / "f") as one:
-        (answer,) = replies(one.hear(source.pieces()[2]))
+        (answer,) = replies(one.receive(source.pieces()[2]))
         assert (answer.offset, answer.installed) == (0, False)
-        one.hear(source.pieces()[0])
+        one.receive(source.pieces()[0])
         assert one.get(source.pieces(1)).installed
         assert one.content == source.contents[1]
 
@@ -223,7 +223,7 @@ def test_a_repeated_or_stale_snapshot_is_no_news(source: Source, tmp_path: Path)
         index = one.engine.state.last_applied
         for number in (1, 0):
             for piece in source.pieces(number):
-                (answer,) = replies(one.hear(piece))
+                (answer,) = replies(one.receive(piece))
                 assert answer.installed
             assert (one.content, one.engine.state.last_applied) == (source.contents[1], index)
         assert one.engine.snapshots.installed == 1
@@ -234,7 +234,7 @@ def test_a_damaged_snapshot_is_thrown_away(source: Source, tmp_path: Path, kind:
     """A damaged snapshot is neither installed nor acknowledged. An intact one that follows is installed (E5)."""
     rng = random.Random(3)
     with follower(tmp_path / "f") as one:
-        one.hear(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
+        one.receive(AppendEntries(1, 0, 0, 1, [Entry(1, 1, NO_OP)]))
         for _ in range(10 if kind == "flipped" else 1):
             data = bytearray(source.made[0].path.read_bytes())
             if kind == "flipped":
@@ -390,13 +390,15 @@ def test_no_descriptor_left(source: Source, tmp_path: Path, monkeypatch: pytest.
         pieces = source.pieces()
         if when == "written":
             with no_descriptor_left():
-                assert replies(one.hear(pieces[0])) == replies(one.hear(pieces[1])) == [], "the leader need not hurry"
+                assert replies(one.receive(pieces[0])) == replies(one.receive(pieces[1])) == [], (
+                    "the leader need not hurry"
+                )
         else:
             real_load = snapshot.load
             with monkeypatch.context() as patched:
                 patched.setattr(snapshot, "load", load)
                 for piece in pieces[:-1]:
-                    one.hear(piece)
+                    one.receive(piece)
                 one.engine.on_message("b:1", pieces[-1])
             incoming = one.engine.snapshots._incoming
             assert incoming is not None and incoming.checking is not None
@@ -422,7 +424,7 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
                 snapshot.create(leader.store.uri, tmp_path / "snapshot")
             assert not (tmp_path / "snapshot").exists()
             free += 2 * source.made[0].size
-            assert replies(one.hear(source.pieces()[0])) == []
+            assert replies(one.receive(source.pieces()[0])) == []
         assert not one.settle().installed
         assert one.get(source.pieces()).installed
 
@@ -430,9 +432,9 @@ def test_a_nearly_full_disk(source: Source, tmp_path: Path, monkeypatch: pytest.
 def test_a_snapshot_of_an_old_leader_is_refused(source: Source, tmp_path: Path) -> None:
     """A piece with an old term is refused, and the answer contains the newer term (figure 13, rule 1)."""
     with follower(tmp_path / "f") as one:
-        one.hear(AppendEntries(5, 0, 0, 0, []))
+        one.receive(AppendEntries(5, 0, 0, 0, []))
         for piece in source.pieces(term=4):
-            (answer,) = replies(one.hear(piece))
+            (answer,) = replies(one.receive(piece))
             assert (answer.term, answer.installed) == (5, False)
         assert one.content == {}
 
@@ -444,11 +446,11 @@ def test_the_log_goes_on_after_a_snapshot(source: Source, tmp_path: Path) -> Non
     with follower(tmp_path / "f") as one:
         one.get(source.pieces())
         following = [Entry(made.index + number, 1, NO_OP) for number in (1, 2, 3)]
-        answers = one.hear(AppendEntries(1, made.index, made.term, made.index, following))
+        answers = one.receive(AppendEntries(1, made.index, made.term, made.index, following))
         (reply,) = [each for each in answers if isinstance(each, AppendReply)]
         assert (reply.success, reply.match_index) == (True, made.index + 3)
         for piece in source.pieces():
-            one.hear(piece)
+            one.receive(piece)
         assert one.engine.log.last_index == made.index + 3, "the entries after it may be committed by now"
     with follower(tmp_path / "f") as again:
         assert again.engine.log.last_index == made.index + 3

@@ -79,7 +79,7 @@ def test_a_voter_grants_what_it_has_seen_itself(seen: Seen, granted: bool, pre: 
         see(a, "led by b", *seen)
         asked = 7
         request = RequestVote(asked - pre, 2, 1, pre)
-        (reply,) = a.hear(a.elections.on_request_vote, "c", request)
+        (reply,) = a.receive(a.elections.on_request_vote, "c", request)
         assert isinstance(reply, VoteReply) and (reply.granted, reply.asked) == (granted, asked)
         assert a.state.term == (7 if granted and not pre else 6)
 
@@ -89,7 +89,7 @@ def test_who_has_promised_a_vote_lets_the_other_stand_first() -> None:
     crash could split the votes."""
     with a_node("11", term=5) as a:
         see(a, "led by b", "closed b", "refused b")
-        a.hear(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
+        a.receive(a.elections.on_request_vote, "c", RequestVote(6, 2, 1, True))
         a.now += OPTIONS.heartbeat
         a.elections.tick()
         assert a.sent_to("c") == [VoteReply(6, True, True, 7)]

@@ -46,7 +46,7 @@ def test_append_entries(
     If it refuses, it says where the logs may agree."""
     leads, leaders_log = leader
     with a_node(log, term=term) as a:
-        (reply,) = a.hear(a.follower.on_append_entries, "b", appended(leads, leaders_log, after))
+        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(leads, leaders_log, after))
         assert isinstance(reply, AppendReply)
         assert (reply.term, reply.success, reply.match_index) == (max(term, leads), success, match)
         assert a.terms == becomes
@@ -67,7 +67,7 @@ def test_append_entries(
 def test_commit_index_of_a_follower(log: str, message: AppendEntries, commit: int, committed: int) -> None:
     """A follower adopts the leader's commit index, but only as far as its log is known to match (figure 2, rule 5)."""
     with a_node(log, committed=commit) as a:
-        a.hear(a.follower.on_append_entries, "b", message)
+        a.receive(a.follower.on_append_entries, "b", message)
         assert a.state.commit_index == committed
 
 
@@ -75,8 +75,8 @@ def test_commit_index_of_a_follower(log: str, message: AppendEntries, commit: in
 def test_commit_to(sender: str, term: int, committed: int) -> None:
     """Only the leader of the current term advances the commit index, up to what it has verified in that term."""
     with a_node("1111", term=2) as a:
-        a.hear(a.follower.on_append_entries, "b", appended(3, "11", 2))
-        a.hear(a.follower.on_commit_to, sender, CommitTo(term, 4))
+        a.receive(a.follower.on_append_entries, "b", appended(3, "11", 2))
+        a.receive(a.follower.on_commit_to, sender, CommitTo(term, 4))
         assert a.state.commit_index == committed
 
 
@@ -84,7 +84,7 @@ def test_what_is_committed_is_not_cut_off() -> None:
     """If the leader's log differs from this node's in a committed entry, data was lost, and the node stops."""
     with a_node("1122", committed=3) as a:
         with pytest.raises(StorageError, match="differs from entry 3 on, which is committed here up to 3"):
-            a.hear(a.follower.on_append_entries, "b", appended(3, "1133", 2))
+            a.receive(a.follower.on_append_entries, "b", appended(3, "1133", 2))
         assert a.terms == "1122"
 
 
@@ -93,7 +93,7 @@ def test_two_leaders_of_a_term_stop_each_other() -> None:
     with a_node("11") as a:
         a.lead()
         with pytest.raises(StorageError, match="b:1 leads term 2, and so does this node"):
-            a.hear(a.follower.on_append_entries, "b", appended(2, "11", 2))
+            a.receive(a.follower.on_append_entries, "b", appended(2, "11", 2))
 
 
 def bring_into_line(leader: Parts, follower: Parts) -> None:
@@ -107,7 +107,7 @@ def bring_into_line(leader: Parts, follower: Parts) -> None:
         leader.replication.send()
         for message in leader.sent_to("b"):
             assert isinstance(message, AppendEntries)
-            for reply in follower.hear(follower.follower.on_append_entries, "b", message):
+            for reply in follower.receive(follower.follower.on_append_entries, "b", message):
                 assert isinstance(reply, AppendReply)
                 leader.replication.on_append_reply(leader.peer("b"), reply)
 
@@ -149,7 +149,7 @@ def test_append_reply(reply: AppendReply, counts: int) -> None:
     """An acknowledgement counts only in its own term, and a refusal never counts."""
     with a_node("112") as a:
         a.lead()
-        a.hear(a.replication.on_append_reply, "b", reply)
+        a.receive(a.replication.on_append_reply, "b", reply)
         assert a.peer("b").match_index == counts
 
 
@@ -158,7 +158,7 @@ def test_an_append_reply_of_a_higher_term_deposes() -> None:
     rounds were confirmed."""
     with a_node("112") as a:
         a.lead()
-        a.hear(a.replication.on_append_reply, "b", AppendReply(9, False, 0))
+        a.receive(a.replication.on_append_reply, "b", AppendReply(9, False, 0))
         assert (a.state.role, a.state.term, a.state.leader) == (Role.FOLLOWER, 9, None)
         assert a.replication.rounds.confirmed_at == float("-inf")
 
@@ -169,7 +169,7 @@ def test_an_acknowledgement_of_what_there_is_not_stops_the_leader() -> None:
     with a_node("112") as a:
         a.lead()
         with pytest.raises(StorageError, match="acknowledges entry 9, but this leader's log ends at 4"):
-            a.hear(a.replication.on_append_reply, "b", AppendReply(3, True, 9))
+            a.receive(a.replication.on_append_reply, "b", AppendReply(3, True, 9))
 
 
 @pytest.mark.parametrize(
@@ -239,7 +239,7 @@ def test_heartbeats_keep_the_leader_in_office() -> None:
         a.replication.send()
         (heartbeat,) = a.sent_to("b")
         assert isinstance(heartbeat, AppendEntries) and heartbeat.prev_index <= 2
-        a.hear(a.replication.on_append_reply, "b", AppendReply(2, True, 2, round=1))
+        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 2, round=1))
         assert a.replication.rounds.confirmed_at == began < a.now < began + TIMEOUT
 
 
@@ -250,7 +250,7 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
     with a_node("1") as a:
         a.follower.on_append_entries(a.peer("b"), appended(1, "11", 1))
         a.state.listener.waiting = attentive
-        (reply,) = a.hear(a.follower.on_append_entries, "b", appended(1, "111", 2))
+        (reply,) = a.receive(a.follower.on_append_entries, "b", appended(1, "111", 2))
         assert isinstance(reply, AppendReply) and reply.attentive == attentive
     with a_node("1") as a:
         a.lead()
@@ -258,7 +258,7 @@ def test_who_waits_hears_at_once_of_what_is_committed(attentive: bool) -> None:
         a.replication.send()
         a.network.sent.clear()
         a.acknowledge(b=2)
-        a.hear(a.replication.on_append_reply, "c", AppendReply(2, True, 2, attentive=attentive))
+        a.receive(a.replication.on_append_reply, "c", AppendReply(2, True, 2, attentive=attentive))
         a.replication.advance_commit_index()
         a.replication.send_commit_index()
         assert a.sent_to("c") == ([CommitTo(2, 2)] if attentive else []) and a.sent_to("b") == []
@@ -272,7 +272,7 @@ def test_after_a_slow_step_writes_go_before_the_commit_index() -> None:
         a.outbox.commit_and_send()
         a.replication.send()
         a.network.sent.clear()
-        a.hear(a.replication.on_append_reply, "b", AppendReply(2, True, 2))
+        a.receive(a.replication.on_append_reply, "b", AppendReply(2, True, 2))
         a.replication.advance_commit_index()
         for seconds, expected in [(0, []), (10 * COMMIT_DELAY, []), (COMMIT_DELAY, [CommitTo(2, 2)])]:
             a.now += seconds

@@ -143,7 +143,7 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
         a.state.last_applied = a.state.commit_index
         return a.state.commit_index
 
-    def hear() -> None:
+    def tick_with_replies() -> None:
         for peer in a.state.peers.values():
             peer.heard_at = a.now
         a.reconfiguration.tick()
@@ -153,12 +153,12 @@ def test_a_learner_becomes_a_voter(voter: bool, behind: int, heard: bool, rounds
         committed = commit()
         a.peer("d").connected = heard
         a.replication.rounds.answer(a.peer("d"), 1)
-        hear()
+        tick_with_replies()
         for timeouts in rounds:
             a.now += timeouts * TIMEOUT
             a.acknowledge(d=committed - behind)
             committed = commit()
-            hear()
+            tick_with_replies()
         assert ("d:1" in a.state.members.voters) == promoted
 
 
@@ -183,9 +183,9 @@ def test_a_follower_asks_the_leader() -> None:
         first, second, third = a.sent_to("b")
         assert isinstance(first, ChangeRequest) and first.change == AddMember("d:1", True)
         assert isinstance(second, ChangeRequest) and isinstance(third, MembersRequest)
-        a.hear(a.outbox.on_reply, "b", ChangeReply(5, first.request_id, "done", ""))
+        a.receive(a.outbox.on_reply, "b", ChangeReply(5, first.request_id, "done", ""))
         reply = MembersReply(5, third.request_id, {"a:1": (3, 0.0)})
-        a.hear(a.outbox.on_reply, "b", reply)
+        a.receive(a.outbox.on_reply, "b", reply)
         assert (replies, progress, lost) == ([("done", "")], [reply], [])
         a.peer("b").connections += 1
         a.outbox.take_lost()
@@ -196,9 +196,9 @@ def test_a_follower_is_asked() -> None:
     """A node that is not the leader says so at once."""
     with a_node(term=5) as a:
         request = ChangeRequest(5, 7, AddMember("d:1", True))
-        replies = a.hear(a.reconfiguration.on_change_request, "b", request)
+        replies = a.receive(a.reconfiguration.on_change_request, "b", request)
         assert replies == [ChangeReply(5, 7, "later", "a:1 is no longer the leader")]
-        assert a.hear(a.reconfiguration.on_members_request, "b", MembersRequest(5, 8)) == [MembersReply(5, 8, None)]
+        assert a.receive(a.reconfiguration.on_members_request, "b", MembersRequest(5, 8)) == [MembersReply(5, 8, None)]
 
 
 # -- the configurations in a log --------------------------------------------------------------------------------------

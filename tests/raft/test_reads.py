@@ -50,9 +50,9 @@ def test_a_round_for_each_read() -> None:
         second = read(a)
         assert a.sent_to("b") == a.sent_to("c") == [ConfirmLeader(2, 1)]
         third = read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         assert (first, second, third) == ([3], [3], [])
-        a.hear(a.read_index.on_leader_confirmed, "c", LeaderConfirmed(2, 2))
+        a.receive(a.read_index.on_leader_confirmed, "c", LeaderConfirmed(2, 2))
         assert third == [3]
 
 
@@ -77,7 +77,7 @@ def test_leader_confirmed(message: LeaderConfirmed, answers: Answers) -> None:
     with a_node("11") as a:
         leading(a)
         waiting = read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", message)
+        a.receive(a.read_index.on_leader_confirmed, "b", message)
         a.read_index.tick()
         assert waiting == answers
 
@@ -88,7 +88,7 @@ def test_a_round_is_sent_again_to_those_who_did_not_answer() -> None:
     with a_node("11", voters="abcde") as a:
         leading(a)
         read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         a.network.sent.clear()
         a.read_index.tick()
         assert a.network.sent == []
@@ -109,7 +109,7 @@ def test_the_quickest_are_asked_first() -> None:
             return names
 
         def confirm(name: str) -> None:
-            a.hear(a.read_index.on_leader_confirmed, name, LeaderConfirmed(2, a.read_index._rounds.number))
+            a.receive(a.read_index.on_leader_confirmed, name, LeaderConfirmed(2, a.read_index._rounds.number))
 
         a.read_index.end_lease()
         asked()
@@ -152,7 +152,7 @@ def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None
     """A follower answers with its term, which is on its disk by then. If the leader's term is higher, the node follows
     it."""
     with a_node("11", term=5) as a:
-        assert a.hear(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7)) == [answered]
+        assert a.receive(a.read_index.on_confirm_leader, "b", ConfirmLeader(term, 7)) == [answered]
         assert (a.state.leader, a.state.store.term) == (leader, answered.term)
 
 
@@ -175,7 +175,7 @@ def test_lease(after: float, shortest: float | None, transfer: bool, answers: An
         a.peer("c").election_timeout = (shortest or 0.0) * TIMEOUT
         a.peer("c").connections = int(shortest is not None)
         read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         if transfer:
             assert a.transfer.begin("b:1")
             a.transfer.tick()
@@ -226,18 +226,18 @@ def test_a_follower_asks_the_leader() -> None:
         answers = read(a)
         (question,) = a.sent_to("b")
         assert isinstance(question, ReadIndexRequest)
-        a.hear(a.outbox.on_reply, "c", ReadIndexReply(5, question.request_id, 1))
-        a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
+        a.receive(a.outbox.on_reply, "c", ReadIndexReply(5, question.request_id, 1))
+        a.receive(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id + 1, 1))
         assert answers == []
         for _ in range(2):
-            a.hear(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id, 2))
+            a.receive(a.outbox.on_reply, "b", ReadIndexReply(5, question.request_id, 2))
         assert answers == [2]
 
 
 def test_a_follower_is_asked() -> None:
     """A node that is not the leader says so at once."""
     with a_node("11", term=5) as a:
-        replies = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
+        replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(5, 7))
         assert replies == [ReadIndexReply(5, 7, None)]
 
 
@@ -247,7 +247,7 @@ def test_a_question_is_an_answer(voters: str, term: int, answered: bool) -> None
     3)."""
     with a_node("11", voters=voters) as a:
         leading(a)
-        replies = a.hear(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
+        replies = a.receive(a.read_index.on_read_index_request, "b", ReadIndexRequest(term, 7))
         assert replies == ([ReadIndexReply(2, 7, 3)] if answered else [])
 
 
@@ -257,13 +257,13 @@ def test_the_answer_goes_back_by_its_connection() -> None:
     with a_node("11", voters="abcde") as a:
         leading(a)
         for number, name in enumerate("bbc", 1):
-            a.hear(a.read_index.on_read_index_request, name, ReadIndexRequest(2, number))
+            a.receive(a.read_index.on_read_index_request, name, ReadIndexRequest(2, number))
         a.peer("c").connections += 1
         a.read_index.tick()
-        a.hear(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "d", LeaderConfirmed(2, 1))
         a.network.sent.clear()
         a.network.full = True
-        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         a.outbox.retry_answers()
         assert a.network.sent == []
         a.network.full = False
@@ -328,7 +328,7 @@ def test_freshness(echo: float, age: float, commit: int, as_of: float) -> None:
     and says how long before it was confirmed as the leader."""
     with a_node("11", committed=2) as a:
         a.now, a.state.last_applied = 2.0, 2
-        a.hear(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
+        a.receive(a.follower.on_append_entries, "b", AppendEntries(1, 2, 1, commit, [], 1, echo, age))
         a.read_index.tick()
         assert a.read_index.fresh_as_of == as_of
 
@@ -339,7 +339,7 @@ def test_a_former_leader_knows_how_fresh_it_is() -> None:
         leading(a)
         a.now = 5.0
         read(a)
-        a.hear(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
+        a.receive(a.read_index.on_leader_confirmed, "b", LeaderConfirmed(2, 1))
         a.read_index.tick()
         fresh = a.read_index.fresh_as_of
         a.now = 6.0

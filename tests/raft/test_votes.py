@@ -48,7 +48,9 @@ def test_request_vote(log: str, term: int, voted_for: str | None, asked: int, la
     voter's term and vote are on disk before it answers."""
     with a_node(log, term=term, voted_for=voted_for) as a:
         request = RequestVote(asked, len(last), int(last[-1:] or 0))
-        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(max(term, asked), granted, False, asked)]
+        assert a.receive(a.elections.on_request_vote, "b", request) == [
+            VoteReply(max(term, asked), granted, False, asked)
+        ]
         kept = "b:1" if granted else None if asked > term or voted_for is None else address(voted_for)
         assert (a.state.store.term, a.state.store.voted_for) == (max(term, asked), kept)
         assert not a.state.store.pending
@@ -63,7 +65,7 @@ def test_pre_vote(asked: int, last: str, granted: bool) -> None:
     (9.6)."""
     with a_node("112", term=5, voted_for="c") as a:
         request = RequestVote(asked, len(last), int(last[-1:]), pre=True)
-        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(5, granted, True, asked + 1)]
+        assert a.receive(a.elections.on_request_vote, "b", request) == [VoteReply(5, granted, True, asked + 1)]
         assert (a.state.term, a.state.voted_for) == (5, "c:1")
 
 
@@ -78,7 +80,9 @@ def test_a_leader_is_not_deposed(heard_before: float, transfer: bool, granted: b
         a.elections.follow(a.peer("c"), 5)
         a.now += heard_before * TIMEOUT
         request = RequestVote(6, 2, 1, transfer=transfer)
-        assert a.hear(a.elections.on_request_vote, "b", request) == [VoteReply(6 if granted else 5, granted, False, 6)]
+        assert a.receive(a.elections.on_request_vote, "b", request) == [
+            VoteReply(6 if granted else 5, granted, False, 6)
+        ]
         assert a.state.leader == (None if granted else "c:1")
 
 
@@ -88,7 +92,7 @@ def test_silence_after_a_start(since_start: float, granted: bool) -> None:
     node acknowledged before (6.4.1)."""
     with a_node() as a:
         a.now = since_start * TIMEOUT
-        assert a.hear(a.elections.on_request_vote, "b", RequestVote(1, 0, 0)) == [
+        assert a.receive(a.elections.on_request_vote, "b", RequestVote(1, 0, 0)) == [
             VoteReply(1 if granted else 0, granted, False, 1)
         ]
 
@@ -111,7 +115,7 @@ def test_votes_are_counted(replies: list[tuple[str, int, bool]], role: Role) -> 
         a.elections._become_candidate(transfer=False)
         assert (a.state.store.term, a.state.store.voted_for, a.state.store.pending) == (6, "a:1", False)
         for name, asked, granted in replies:
-            a.hear(a.elections.on_vote_reply, name, VoteReply(asked, granted, False, asked))
+            a.receive(a.elections.on_vote_reply, name, VoteReply(asked, granted, False, asked))
         assert (a.state.role, a.terms) == (role, "116" if role is Role.LEADER else "11")
 
 
@@ -120,7 +124,7 @@ def test_a_higher_term_ends_a_candidature() -> None:
     servers)."""
     with a_node("11", term=5) as a:
         a.elections._become_candidate(transfer=False)
-        a.hear(a.elections.on_vote_reply, "b", VoteReply(9, False, False, 6))
+        a.receive(a.elections.on_vote_reply, "b", VoteReply(9, False, False, 6))
         assert (a.state.role, a.state.term, a.state.voted_for, a.state.leader) == (Role.FOLLOWER, 9, None, None)
 
 
@@ -146,7 +150,7 @@ def test_timeout_now(sender: str, term: int, stands: bool) -> None:
     say that the leader asked for the election."""
     with a_node("11", term=5) as a:
         a.elections.follow(a.peer("b"), 5)
-        a.hear(a.elections.on_timeout_now, sender, TimeoutNow(term))
+        a.receive(a.elections.on_timeout_now, sender, TimeoutNow(term))
         assert a.state.role is (Role.CANDIDATE if stands else Role.FOLLOWER)
         assert a.sent_to("c") == ([RequestVote(6, 2, 1, transfer=True)] if stands else [])
 
@@ -161,7 +165,7 @@ def test_who_is_told_that_it_is_superseded_abstains(has_led: bool, abstains: boo
             a.now += 3 * TIMEOUT
         a.elections.abstain(until=a.now + 5)
         assert a.elections.abstains == abstains
-        (reply,) = a.hear(a.elections.on_request_vote, "b", RequestVote(2, 0, 0))
+        (reply,) = a.receive(a.elections.on_request_vote, "b", RequestVote(2, 0, 0))
         assert isinstance(reply, VoteReply) and reply.granted == (not abstains)
         a.now += 2 * TIMEOUT
         a.network.sent.clear()
@@ -239,7 +243,7 @@ def test_a_candidate_that_is_told_counts_no_more(tmp_path: Path, pre: bool) -> N
             a.elections._become_candidate(transfer=False)
         term = a.state.term
         answer(a, tmp_path, "t")
-        a.hear(a.elections.on_vote_reply, "b", VoteReply(term, True, pre, 6))
+        a.receive(a.elections.on_vote_reply, "b", VoteReply(term, True, pre, 6))
         assert (a.state.role, a.state.term) == (Role.FOLLOWER, term)
 
 

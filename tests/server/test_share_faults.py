@@ -337,7 +337,7 @@ def test_a_closed_connection_is_forgotten() -> None:
     """When a connection is closed, nothing about its process stays in memory, not even unsent data."""
 
     class Process:
-        def hear(self, body: bytearray) -> None:
+        def on_message(self, body: bytearray) -> None:
             raise AssertionError(body)
 
     poller = createPoller("auto")
@@ -345,7 +345,7 @@ def test_a_closed_connection_is_forgotten() -> None:
     with other:
         mine.setblocking(False)
         process = Process()
-        connection = process.connection = unix.UnixConnection(mine, poller, process.hear)  # type: ignore[attr-defined]
+        connection = process.connection = unix.UnixConnection(mine, poller, process.on_message)  # type: ignore[attr-defined]
         connection.send(bytes(10_000_000))
         assert connection.queued > 1_000_000
         left: list[weakref.ref[Any]] = [weakref.ref(process), weakref.ref(connection)]

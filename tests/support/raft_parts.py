@@ -136,7 +136,7 @@ class Parts:
     def peer(self, name: str) -> Peer:
         return self.state.peers[address(name)]
 
-    def hear(self, handler: Callable[[Peer, Received], None], name: str, message: Received) -> list[Message]:
+    def receive(self, handler: Callable[[Peer, Received], None], name: str, message: Received) -> list[Message]:
         """Pass a message to its handler and commit to disk. Returns the messages that were sent back."""
         self.network.sent.clear()
         handler(self.peer(name), message)

@@ -27,9 +27,9 @@ export class Node {
     return response;
   }
 
-  // Call `hear` with each event, and `lose` when the stream ends or can't be opened. Then connect again, until `signal`
-  // is aborted. Throws `Unauthorized`.
-  async follow(path, hear, lose, signal) {
+  // Call `onEvent` with each event, and `onLost` when the stream ends or can't be opened. Then connect again, until
+  // `signal` is aborted. Throws `Unauthorized`.
+  async follow(path, onEvent, onLost, signal) {
     while (!signal.aborted) {
       const given = new AbortController();
       const end = () => given.abort();
@@ -41,7 +41,7 @@ export class Node {
           for await (const data of events(response.body)) {
             clearTimeout(silence);
             silence = setTimeout(end, SILENCE);
-            hear(JSON.parse(data));
+            onEvent(JSON.parse(data));
           }
         }
       } catch (error) {
@@ -52,7 +52,7 @@ export class Node {
         given.abort();
       }
       if (signal.aborted) return;
-      lose();
+      onLost();
       await new Promise((resolve) => setTimeout(resolve, AGAIN));
     }
   }

@@ -35,7 +35,7 @@ def no_clock_but_the_cluster_s() -> Replacements:
 def an_election_restarts_no_ttl() -> Replacements:
     """A new leader continues from the last `Tick` and ignores the time since then, so a ttl may never end."""
 
-    def hear(self: ClockKeeper, milliseconds: int) -> None:
+    def set_from_leader(self: ClockKeeper, milliseconds: int) -> None:
         pass
 
     def begin(self: ClockKeeper) -> None:
@@ -44,7 +44,7 @@ def an_election_restarts_no_ttl() -> Replacements:
         original(self)
 
     original = ClockKeeper._begin
-    yield ClockKeeper, "set_from_leader", hear
+    yield ClockKeeper, "set_from_leader", set_from_leader
     yield ClockKeeper, "_begin", begin
 
 

@@ -185,10 +185,10 @@ def tell_who_the_members_are() -> Replacements:
     """A member that was away while the members changed keeps the old configuration, and never learns that it was
     removed."""
 
-    def hear(self: engine.Engine, message: Any) -> None:
+    def on_members_reported(self: engine.Engine, message: Any) -> None:
         pass
 
-    yield engine.Engine, "on_members_reported", hear
+    yield engine.Engine, "on_members_reported", on_members_reported
 
 
 @mutant("thesis 4.1", scenario=member_scenarios.all_it_knew_are_gone)
