@@ -26,9 +26,9 @@ SERVER_TIME = 0.0001
 """How long the echo server takes to answer, in seconds. If it answered at once on the client's own core, the client
 would often not block at all."""
 
-DURATIONS = {(1, 5): 2.6, (1, None): 0.6, (4, 5): 5.0, (4, None): 1.5}
-"""How long each kind of call is timed, in seconds, by computing threads and calls per second. The times scatter more
-beside several threads, so those cases get more samples."""
+DURATIONS = {(1, 5): 8.0, (1, None): 0.6, (4, 5): 8.0, (4, None): 1.5}
+"""How long each kind of call is timed, in seconds, by computing threads and calls per second. The times scatter, so
+every case has about 40 samples or more."""
 
 
 @contextmanager
