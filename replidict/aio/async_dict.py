@@ -841,14 +841,15 @@ P = ParamSpec("P")
 
 def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Returned]], Callable[P, Returned]]:
     def same(function: Callable[..., Returned]) -> Callable[P, Returned]:
-        function.__signature__ = inspect.signature(make)  # type: ignore[attr-defined]
+        returned = inspect.signature(function).return_annotation
+        function.__signature__ = inspect.signature(make).replace(return_annotation=returned)  # type: ignore[attr-defined]
         return function
 
     return same
 
 
 @_with_arguments_of(ReplicatedDict)
-def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
+def open(*args: Any, **arguments: Any) -> Opening:
     """Open a dict for use with asyncio: `async with replidict.aio.open(path, ...) as a`.
 
     Neither opening nor closing blocks the event loop. With `share=True`, opening also waits until this process has
@@ -860,12 +861,12 @@ def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[
         arguments: As for `ReplicatedDict`.
 
     Returns:
-        An asynchronous context manager for an `AsyncDict`. The `sync` attribute of the `AsyncDict` is the underlying
-        `ReplicatedDict`.
+        An asynchronous context manager for an `AsyncDict`. You can also await it, and call `close` later. The `sync`
+        attribute of the `AsyncDict` is the underlying `ReplicatedDict`.
 
     Raises:
         ValueError, StorageError, RemovedError, SecurityError, NotCommitted, OutcomeUnknown: As for `ReplicatedDict`.
-            Raised when the block is entered.
+            Raised when the block is entered, or the result is awaited.
 
     Example:
         >>> async with replidict.aio.open("data") as other:
@@ -878,7 +879,7 @@ def open(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[
 
 
 @_with_arguments_of(ReplicatedDict.attach)
-def attach(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDict[Any, Any]]:
+def attach(*args: Any, **arguments: Any) -> Opening:
     """Open a dict whose node runs in another process on this machine.
 
     This works like `open`, but takes the arguments of `ReplicatedDict.attach`.
@@ -888,10 +889,11 @@ def attach(*args: Any, **arguments: Any) -> AbstractAsyncContextManager[AsyncDic
         arguments: As for `ReplicatedDict.attach`.
 
     Returns:
-        An asynchronous context manager for an `AsyncDict`.
+        An asynchronous context manager for an `AsyncDict`, which can also be awaited.
 
     Raises:
-        ValueError, StorageError, ReplidictError: As for `ReplicatedDict.attach`. Raised when the block is entered.
+        ValueError, StorageError, ReplidictError: As for `ReplicatedDict.attach`. Raised when the block is entered, or
+            the result is awaited.
 
     Example:
         >>> async with replidict.aio.open("shared", share=True) as first, replidict.aio.attach("shared") as second:

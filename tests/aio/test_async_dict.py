@@ -153,6 +153,7 @@ def test_no_method_is_missing() -> None:
     assert inspect.signature(aio.open).parameters == inspect.signature(ReplicatedDict).parameters
     assert inspect.signature(aio.attach).parameters == inspect.signature(ReplicatedDict.attach).parameters
     assert inspect.signature(aio.connect).parameters == inspect.signature(ReplicatedDict.connect).parameters
+    assert {inspect.signature(each).return_annotation for each in (aio.open, aio.attach, aio.connect)} == {"Opening"}
 
 
 def test_reads_of_memory_need_no_await(d: Dict) -> None:

@@ -18,7 +18,7 @@ PROGRAM = """\
 from collections.abc import Iterator
 from typing import Any, assert_type
 
-from replidict import TLS, ReplicatedDict, ReplidictError, SubDict, Transaction, Versioned
+from replidict import TLS, ReplicatedDict, ReplidictError, SubDict, Transaction, Versioned, aio
 
 d = ReplicatedDict[str, int]("d", peers=["b:1"])
 ReplicatedDict[str, int]("d", peers=("b:1",))
@@ -102,6 +102,8 @@ async def in_a_coroutine() -> None:
     assert_type(await d.aio.transact(move_later, "a", timeout=1), bytes)
     await d.aio.transact(move, 1, 1)  # wrong
     await d.aio.transact(move_later)  # wrong
+    for opening in (aio.open("d"), aio.attach("d"), aio.connect("b:1")):
+        assert_type(await opening, aio.AsyncDict[Any, Any])
 
 
 def stopped(error: ReplidictError) -> None:

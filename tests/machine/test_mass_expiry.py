@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from itertools import chain
 from random import Random
+from typing import get_args
 
 import pytest
+from msgspec.structs import fields
 
 from replidict.machine import commands as cmd
 from replidict.machine import coordination
@@ -162,6 +164,13 @@ def test_no_write_acts_on_an_overdue_key(fill):
     assert log.perform(cmd.Put(b"\xc1", encode(1))).startswith("EncodingError")
     drain(log, 10)
     assert log.map == {"s/29": 5, "s/28": 2}
+
+
+def test_every_operation_names_its_keys():
+    """Otherwise it could act on an overdue key. Keys are bytes, so any such field may be one, except for a value."""
+    for kind in get_args(cmd.Operation):
+        if any("bytes" in str(field.type) and field.name != "value" for field in fields(kind)):
+            assert kind.named_keys is not cmd._Operation.named_keys, kind
 
 
 def test_a_writer_can_not_outrun_expiry():

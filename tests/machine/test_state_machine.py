@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from decimal import Decimal
 from itertools import chain
 from types import FrameType
-from typing import Any
+from typing import Any, get_args
 from unittest import mock
 from zoneinfo import ZoneInfo
 
@@ -22,7 +22,7 @@ from replidict.machine import commands as cmd
 from replidict.machine import outcomes
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
-from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.machine.state_machine import _PERFORM, LoadedState, StateMachine
 from replidict.protocol.peer_messages import Entry
 from replidict.storage import log, state_table
 from tests.support.state_machine import (
@@ -509,3 +509,8 @@ def test_changes_absorb_what_follows(history: list[bytes], cuts: list[int]) -> N
     assert absorbed.digest() == at_once.digest()
     absorbed.digest = at_once.digest
     assert absorbed == at_once
+
+
+def test_every_operation_can_be_applied():
+    """One that is missing from the dispatch table would stop all nodes."""
+    assert _PERFORM.keys() == set(get_args(cmd.Operation))
