@@ -23,6 +23,9 @@ FRAME_MAX = 2**31
 """The maximum size of a message between members, or between a node and its attached processes, in bytes. It is
 independent of `Options`, so that options can be changed one node at a time."""
 
+SHORTEST_SWITCH_INTERVAL = 1e-6
+"""Python rounds a shorter switch interval to 0."""
+
 MAY_BE_ZERO = ("snapshot_retain", "scrub_bytes_per_second")
 """The options that may be 0, which turns the feature off."""
 
@@ -131,6 +134,8 @@ class Options:
                 f"Options(election_timeout={self.election_timeout}): must be at least 3 heartbeats "
                 f"(heartbeat={self.heartbeat}), or a single late one would end a leadership"
             )
+        if self.switch_interval is not None and self.switch_interval < SHORTEST_SWITCH_INTERVAL:
+            raise ValueError(f"Options(switch_interval={self.switch_interval}): must be at least a microsecond")
         if self.max_value_bytes > 512 * MiB:
             raise ValueError(f"Options(max_value_bytes={self.max_value_bytes}): must be at most 512 MiB")
         if self.max_key_bytes > MiB:

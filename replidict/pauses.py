@@ -77,6 +77,6 @@ def blame_pause(limit: float, option: str, within: float | None = None) -> str |
         return None
     length = f"{seconds:.1f}" if seconds < 10 else f"{seconds:.0f}"
     return (
-        f"this process was paused, or one of its threads held the GIL, for {length} s. If that can happen again, use a "
-        f"longer {option} than {limit:.3g} s"
+        f"this process was paused, or one of its threads held the GIL, for {length} s in total. If that can happen "
+        f"again, use a longer {option} than {limit:.3g} s"
     )

@@ -100,12 +100,23 @@ class GilMonitor:
             sleep(NAP)
             wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
             is_long = wait >= 0.8 * interval
-            self._samples.append((wait, wait * switch_interval.unlowered() / interval if is_long else 0.0))
+            self._samples.append((wait, unaided(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
         self._sampled_at, self._others = now, others
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
         self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and share >= BUSY_SHARE)
         nonblocking.keep_gil(self, self.is_busy)
+
+
+def unaided(wait: float, interval: float, unlowered: float) -> float:
+    """Return how long a wait for the GIL at this switch interval would have been at the unlowered one.
+
+    Each turn of another thread would have been longer. A wait has about as many turns as there are threads, at most:
+    if it is longer, it was for a native call, which the interval doesn't interrupt.
+    """
+    if interval >= unlowered:
+        return wait
+    return wait + min(wait / interval, _thread._count() + 1) * (unlowered - interval)
 
 
 def _time_of_other_threads() -> float:

@@ -58,6 +58,10 @@ IDS = 2**24
 MENTION_FOR = 3600.0
 """For how many seconds a lease that was lost to a pause is mentioned in the errors of writes that are refused."""
 
+GIL_WAITS = 100
+"""A lease is at risk if its ttl is shorter than this many waits for the GIL. The node's thread releases the GIL for
+each access to a file, and a renewal may have to wait behind its other work."""
+
 OWNER = 0
 """The number of the only user of a lease that the program has requested with `lease()`."""
 
@@ -103,8 +107,11 @@ class HeldLeases:
     """All leases of one process. Any thread may call the methods in the section "any thread". Only the node's thread
     may call the others."""
 
-    def __init__(self, engine: Consensus, machine: StateMachine, proposals: Proposals) -> None:
-        self._engine, self._machine, self._proposals = engine, machine, proposals
+    def __init__(
+        self, engine: Consensus, machine: StateMachine, proposals: Proposals, gil_wait: Callable[[], float]
+    ) -> None:
+        """`gil_wait` returns how long the node's thread has recently waited for the GIL, in seconds."""
+        self._engine, self._machine, self._proposals, self._gil_wait = engine, machine, proposals, gil_wait
         self._held: dict[int, HeldLease] = {}
         self._shared: dict[float, HeldLease] = {}  # the leases for locks, by ttl
         first = engine.rng.getrandbits(62)
@@ -210,7 +217,17 @@ class HeldLeases:
         if lease.why:
             raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {lease.why}")
         if self._engine.clock() >= lease.until:
-            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_why(lease, _NOT_RENEWED)}")
+            raise LeaseLost(f"this lease of {lease.ttl:g} s is lost: {_why(lease, self._not_renewed(lease))}")
+
+    def _not_renewed(self, lease: HeldLease) -> str:
+        """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
+        why, wait = "no renewal was acknowledged in time", self._gil_wait()
+        if wait * GIL_WAITS < lease.ttl:
+            return why
+        return (
+            f"{why}. Other threads of this process keep the GIL for {wait * 1e3:.0f} ms at a time, and a renewal needs "
+            "it many times: use a longer ttl=, or share=True"
+        )
 
     def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:
         """Handle a lease that this process has lost against its will (rule 7). `why` is the reason, unless a pause is.
@@ -249,7 +266,7 @@ class HeldLeases:
         """Revoke the leases that were not renewed in time."""
         for lease in list(self._held.values()):
             if lease.granted and self._engine.clock() >= lease.until:
-                self.expire(lease, _NOT_RENEWED)
+                self.expire(lease, self._not_renewed(lease))
 
     def end(self, leases: list[int], done: Callable[[], object] = do_nothing) -> None:
         """End the leases with these ids, a piece at a time. `done` is called when they have all ended, or when the node
@@ -388,9 +405,6 @@ class HeldLeases:
         for lease in list(self._held.values()):
             lease.users.clear()
         self.stop(why)
-
-
-_NOT_RENEWED = "no renewal was acknowledged in time"
 
 
 def _why(lease: HeldLease, otherwise: str) -> str:

@@ -117,10 +117,10 @@ class LocalNode(ABC):
         self.statistics = Statistics(engine.clock)
         self.proposals = Proposals(engine, options, wake, level, self.statistics)
         self.reads = Reads(engine, machine.coordination, wake)
-        self.leases = HeldLeases(engine, machine, self.proposals)
+        self.gil = gil = GilMonitor(options.switch_interval)
+        self.leases = HeldLeases(engine, machine, self.proposals, lambda: gil.wait)
         self.locks = LockRequests(engine, machine, self.proposals, self.leases)
         self.step_end = StepEnd()
-        self.gil = GilMonitor(options.switch_interval)
         self.failure: ReplidictError | None = None
         self.read_only: StorageError | None = None
         """The error that writes raise since the node's files were lost, or None."""

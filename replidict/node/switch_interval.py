@@ -4,7 +4,8 @@ The interval belongs to the whole process, so these rules are strict:
 
 1. It is lowered only from Python's default. A value that the program has set is left alone, even if the program sets it
    while the interval is lowered.
-2. It is restored when the last node that asked for it lets go, and in a forked child.
+2. If nodes ask for different values, the shortest applies. It is restored when the last node that asked for it lets
+   go, and in a forked child.
 
 Only the threads of nodes call these functions, so no signal handler can need the lock.
 """
@@ -30,7 +31,7 @@ def lower(holder: object, seconds: float) -> None:
     global _lowered
     with _lock:
         _holders.add(holder)
-        if seconds < sys.getswitchinterval() == DEFAULT:
+        if seconds < sys.getswitchinterval() and unlowered() == DEFAULT:
             sys.setswitchinterval(seconds)
             _lowered = sys.getswitchinterval()
 

@@ -12,6 +12,9 @@ Rules:
 4. A node that has handed over, for slowness or on request, *rests*: it is not chosen for `REST` seconds. Leading may be
    what made it slow. The rest doubles with each recent handover in the cluster, whoever made it, so that a load that
    follows the leader doesn't keep leadership moving.
+5. A leader that loses leadership again and again, for instance because its program pauses, must not get it back each
+   time by its priority. From the second recent loss on, its priority counts as at most 1 for `REST` seconds, which
+   double with each repeat. Unlike a node that rests, it can still take over from a tie-breaker or a slow leader.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ MOST_DOUBLINGS = 6
 """The first rest lasts `REST` seconds, and the longest about an hour (rule 4)."""
 
 FORGET_AFTER = 600.0
-"""A handover is no longer recent this many seconds after the rest that followed it has ended."""
+"""A handover or a loss is no longer recent this many seconds after the rest that followed it has ended."""
 
 COMMITS = 7
 """The wait for the disk is the median of this many commits."""
@@ -111,6 +114,9 @@ class Handover:
         self._closing = False
         self._check_at = self._retry_at = self._rest_until = -inf
         self._handovers = 0  # how many recent handovers this node knew of when it last handed over, with its own
+        self._leads = False  # as of the last tick
+        self._losses = 0  # how often this node has recently lost leadership without handing over (rule 5)
+        self._preferred_from = -inf
         self._committed = 0  # the commit index at the previous check
         self._pending: tuple[Reason, float] | None = None  # a reason for a transfer, and when it will be steady
         self._begun_for: Reason | None = None  # the reason for the transfer in progress; None if it was requested
@@ -137,8 +143,11 @@ class Handover:
         now = state.clock()
         if self._transfer.target is None:
             self._begun_for = None
+            if self._leads and not state.is_leader:
+                self._on_lost(now)
         elif not state.is_leader:
             self._on_handed_over(now)
+        self._leads = state.is_leader
         if now >= self._check_at:
             self._check_at = now + CHECK_EVERY
             state.fitness = own = self._fitness(now)
@@ -152,12 +161,22 @@ class Handover:
             before = min(max([self._handovers, *known]), MOST_DOUBLINGS)
             self._handovers, self._rest_until = before + 1, now + REST * 2**before
 
+    def _on_lost(self, now: float) -> None:
+        before = self._losses if now < self._preferred_from + FORGET_AFTER else 0
+        seconds = REST * 2 ** min(before - 1, MOST_DOUBLINGS) if before else 0.0
+        self._losses, self._preferred_from = before + 1, now + seconds
+        if seconds and self.priority > 1:
+            logger.warning(
+                "%s: has lost leadership again, so its leader_priority=%d counts as 1 for %.0f s",
+                self._state.address, self.priority, seconds,
+            )  # fmt: skip
+
     def _fitness(self, now: float) -> Fitness:
         state = self._state
         if now >= self._rest_until + FORGET_AFTER:
             self._handovers = 0
         return Fitness(
-            priority=self.priority,
+            priority=self.priority if now >= self._preferred_from else min(self.priority, 1),
             delay=self.disk_wait + GIL_WAITS * self._gil_wait(),
             willing=not self._closing
             and now >= self._rest_until
@@ -195,9 +214,9 @@ class Handover:
         gil_wait, disk_wait = self._gil_wait(), self.disk_wait
         # A commit includes a wait for the GIL, so the disk is blamed only if it takes much longer than that.
         if disk_wait <= GIL_WAITS * gil_wait:
-            return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.3g} ms at a time"
+            return f"{Reason.SLOW.value}: other threads keep the GIL for {gil_wait * 1e3:.0f} ms at a time"
         if self._last_commit_at >= steady_at and is_clearly_slower(self._commit_times[-1], other.delay):
-            return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.3g} ms to sync a write"
+            return f"{Reason.SLOW.value}: its disk takes {disk_wait * 1e3:.0f} ms to sync a write"
         return None
 
     def _is_healthy(self, peer: Peer, fitness: Fitness, own: Fitness, now: float) -> bool:

@@ -118,6 +118,18 @@ def test_a_leader_names_the_pause(replidict_cluster, caplog):
     assert blames_pause(logged(caplog, "no longer the leader"), "election_timeout", 1.1)
 
 
+@pytest.mark.parametrize(("gil_wait", "is_named"), [(20.0, True), (1.0, False)])
+def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
+    """Native calls that follow each other can delay a renewal too long, although none of them counts as a pause."""
+    with Cluster(1) as cluster:
+        lease, node = cluster[0].lease(ttl=600), cluster[0]._core.node
+        node.leases._gil_wait = lambda: gil_wait
+        node.call_and_wait(lambda: (node.leases.elapse(600), node.leases.end_overdue()))
+        with pytest.raises(LeaseLost, match="no renewal was acknowledged in time") as lost:
+            lease.check()
+        assert ("GIL" in str(lost.value)) == ("share=True" in str(lost.value)) == is_named
+
+
 def test_every_loss_is_logged(caplog):
     """A lease that expires and a lock that is broken are logged. What the program ends itself is not."""
     with Cluster(1) as cluster:

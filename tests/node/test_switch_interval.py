@@ -117,7 +117,7 @@ def test_waiting_is_no_call(tmp_path, changes):
             assert changes == [] and not any(wait.done() for wait in waits)
 
 
-@pytest.mark.parametrize(("own", "option"), [(0.004, 0.0002), (DEFAULT, None), (DEFAULT, 0.01)])
+@pytest.mark.parametrize(("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT, None), (DEFAULT, 0.01)])
 def test_it_is_left_alone(tmp_path, changes, own, option):
     """The program has set its own interval, or the option is off, or it is no shorter than the default."""
     sys.setswitchinterval(own)
@@ -146,6 +146,28 @@ def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
         assert is_lowered()
         other.close()
         assert sys.getswitchinterval() == DEFAULT
+
+
+def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
+    """It doesn't matter which of them lowers it first."""
+    longer = Options(switch_interval=0.001)
+    with ReplicatedDict(tmp_path / "a", options=longer) as one, ReplicatedDict(tmp_path / "b") as other, computing():
+        for d in (one, other, one):
+            lower(d)
+        assert is_lowered()
+    assert sys.getswitchinterval() == DEFAULT
+
+
+def test_an_interval_that_python_would_round_to_0_is_refused():
+    with pytest.raises(ValueError, match="at least a microsecond"):
+        Options(switch_interval=1e-7)
+
+
+def test_a_long_native_call_is_not_taken_for_many_turns():
+    """Computing threads take longer turns at the default interval, but a native call lasts as long as it does."""
+    assert gil_monitor.unaided(0.0002, 0.0002, DEFAULT) == pytest.approx(DEFAULT)
+    assert gil_monitor.unaided(0.1, DEFAULT, DEFAULT) == 0.1
+    assert 10 < gil_monitor.unaided(10, 0.0002, DEFAULT) < 20
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")

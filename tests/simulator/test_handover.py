@@ -171,6 +171,32 @@ def test_a_node_rests_after_a_requested_transfer():
         until(cluster, lambda: leader(cluster) is preferred, "it leads again")
 
 
+def test_a_preferred_node_that_pauses_again_and_again_seldom_leads():
+    """Each of its pauses as the leader costs an election. After the first one, it takes over again as usual."""
+    with started([5, 1, 1]) as (cluster, (preferred, *_)):
+        until(cluster, lambda: leader(cluster) is preferred, "the highest priority leads")
+        led = []
+        for _ in range(30):
+            led.append(leader(cluster) is preferred)
+            preferred.pause()
+            cluster.loop.run_until(cluster.loop.now + 3)
+            preferred.resume()
+            cluster.loop.run_until(cluster.loop.now + 7)
+        assert led[1] and 3 <= sum(led) <= 4
+
+
+def test_a_node_that_lost_leadership_twice_still_relieves_a_tie_breaker():
+    """It only loses its preference."""
+    with started([5, 0, 0]) as (cluster, (preferred, *_)):
+        for _ in range(3):
+            until(cluster, lambda: leader(cluster) is preferred, "the tie-breaker hands over", 3)
+            preferred.pause()
+            cluster.loop.run_until(cluster.loop.now + 3)
+            preferred.resume()
+            cluster.loop.run_until(cluster.loop.now + 0.1)
+        until(cluster, lambda: leader(cluster) is preferred, "the tie-breaker hands over", 3)
+
+
 def closing(cluster, machine, third):
     machine.node.engine.handover.decline()
 
