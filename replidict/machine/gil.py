@@ -1,4 +1,4 @@
-"""Lets other threads run while one thread works through many keys."""
+"""Shares the GIL: lets other threads run during long work, and spaces out work that has to wait for them."""
 
 from __future__ import annotations
 
@@ -19,3 +19,13 @@ def yield_gil() -> None:
     has to acquire it several times."""
     if HAS_GIL:
         pause()
+
+
+def stretched(interval: float, took: float) -> float:
+    """Return after how many seconds to repeat a periodic check that has taken `took` seconds.
+
+    Beside long native calls, each access to a file costs a long wait for the GIL. A check could then be due again as
+    soon as it ends, and leave no time for heartbeats and leases. So it gets a tenth of the time, but is repeated at
+    least every half minute.
+    """
+    return max(interval, min(10 * took, 30.0))

@@ -58,9 +58,9 @@ IDS = 2**24
 MENTION_FOR = 3600.0
 """For how many seconds a lease that was lost to a pause is mentioned in the errors of writes that are refused."""
 
-GIL_WAITS = 100
-"""A lease is at risk if its ttl is shorter than this many waits for the GIL. The node's thread releases the GIL for
-each access to a file, and a renewal may have to wait behind its other work."""
+GIL_WAITS, LONG_GIL_WAIT = 100, 0.1
+"""A lease is at risk if its ttl is shorter than `GIL_WAITS` waits for the GIL, because a renewal may queue behind the
+node's other work. With waits of `LONG_GIL_WAIT` seconds, any lease is, because the node may lose its connections."""
 
 OWNER = 0
 """The number of the only user of a lease that the program has requested with `lease()`."""
@@ -222,7 +222,7 @@ class HeldLeases:
     def _not_renewed(self, lease: HeldLease) -> str:
         """Return the reason for a lease that has run out. It mentions the GIL if that may be the cause."""
         why, wait = "no renewal was acknowledged in time", self._gil_wait()
-        if wait * GIL_WAITS < lease.ttl:
+        if wait < min(lease.ttl / GIL_WAITS, LONG_GIL_WAIT):
             return why
         return (
             f"{why}. Other threads of this process keep the GIL for {wait * 1e3:.0f} ms at a time, and a renewal needs "

@@ -27,6 +27,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.logging_thread import Logger
+from replidict.machine.gil import stretched
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.node.gil_monitor import GilMonitor
@@ -510,8 +511,9 @@ class Ticker(OwnThread):
                 self._note_calls()  # first, so that calls from before the program got busy don't count
                 gil.tick(now)
             if now >= check_at:
-                check_at = now + CHECK_EVERY
+                began = clock()
                 self._check()
+                check_at = began + stretched(CHECK_EVERY, clock() - began)
 
     def _note_calls(self) -> None:
         if self._node.has_new_calls():

@@ -41,6 +41,7 @@ import msgspec
 from replidict.errors import EncodingError, brief
 from replidict.logging_thread import Logger
 from replidict.machine.equality import canonical_key
+from replidict.machine.gil import stretched
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
@@ -326,15 +327,16 @@ class Shrinker:
                 store.write_changes()
                 if not store.table.leftover:
                     store.tidy()
-            pages, free = store.pages()
+            began = self._clock()
+            (pages, free), room = store.pages(), store.measure()
+            self._check_at = now + stretched(SHRINK_EVERY, self._clock() - began)
             self._free.append(free)
-            if store.measure() <= 0:
+            if room <= 0:
                 store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early
             if store.room is not None and (warning := self._forecast.warning(now, store.room)):
                 logger.warning("%s: %s", store.name, warning)
             unused = free if idle else min(self._free)
             self._surplus = unused - (pages - free) // 4 - SHRINK_PAGES
-            self._check_at = now + SHRINK_EVERY
         if self._surplus <= 0:
             self._overdue_at = now + OVERDUE_AFTER
         under_load = OVERDUE if now > self._overdue_at else BESIDE_WRITES

@@ -118,7 +118,7 @@ def test_a_leader_names_the_pause(replidict_cluster, caplog):
     assert blames_pause(logged(caplog, "no longer the leader"), "election_timeout", 1.1)
 
 
-@pytest.mark.parametrize(("gil_wait", "is_named"), [(20.0, True), (1.0, False)])
+@pytest.mark.parametrize(("gil_wait", "is_named"), [(0.2, True), (0.005, False)])
 def test_a_lost_lease_names_long_waits_for_the_gil(gil_wait, is_named):
     """Native calls that follow each other can delay a renewal too long, although none of them counts as a pause."""
     with Cluster(1) as cluster:

@@ -305,6 +305,18 @@ def test_a_disk_is_not_reported_full_while_values_fit(
         assert (node.store.room or 0) > 1_000_000 and "full" not in caplog.text
 
 
+@pytest.mark.parametrize(("took", "interval"), [(0.01, scrubber.SHRINK_EVERY), (2.0, 20.0), (600.0, 30.0)])
+def test_a_slow_check_is_repeated_less_often(tmp_path, monkeypatch, took, interval):
+    """Beside native calls that keep the GIL, counting pages takes seconds. That must leave time for other work."""
+    with rig(tmp_path) as node:
+        times = [0.0]
+        shrinker = Shrinker(node.store, lambda: sum(times))
+        monkeypatch.setattr(node.store, "measure", lambda: times.append(took) or 1)
+        times.append(began := shrinker.next_deadline())
+        shrinker.step()
+        assert shrinker.next_deadline() == pytest.approx(began + interval)
+
+
 def test_what_writes_need_is_not_given_back(tmp_path: Path) -> None:
     """While values are overwritten again and again, the file doesn't keep shrinking and growing."""
     with rig(tmp_path) as node:
