@@ -31,7 +31,7 @@ clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 os.write(1, b"ready")
 lines = open(0, "rb", buffering=0)
 if group := lines.readline():
-    deadline = inf
+    deadline = float("inf")
     while True:
         left = deadline - time.clock_gettime(clock)
         if select.select([lines], [], [], min(max(left, 0), 1))[0]:
