@@ -18,7 +18,7 @@ import pytest
 from replidict import Held, Options, ReplicatedDict, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
-from tests.support.clusters import Dict, wait_until
+from tests.support.clusters import Dict, standing_still, wait_until
 
 Scenario = Callable[[Async], Coroutine[Any, Any, None]]
 
@@ -284,18 +284,13 @@ async def test_stopped_twice(d: Dict) -> None:
 @in_a_loop
 async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
     """A node forgets a cancelled write when it is answered, and not only after its timeout."""
-    held, resume = threading.Event(), threading.Event()
-    d._host.node.call(lambda: (held.set(), resume.wait(60)))  # or the node might answer them before they are counted
-    try:
-        assert held.wait(60)
+    with standing_still(d):  # or the node might answer them before they are counted
         writes = [asyncio.create_task(d.aio.set("left", number, timeout=3600)) for number in range(100)]
         await asyncio.sleep(0)
         for write in writes:
             write.cancel()
         await asyncio.gather(*writes, return_exceptions=True)
         assert len(d._host.node.proposals._left) >= len(writes)
-    finally:
-        resume.set()
     await d.aio.set("after", 1)
     d._host.node.call_and_wait(d._host.node.proposals.step)
     assert not d._host.node.proposals._left

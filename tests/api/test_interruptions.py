@@ -20,7 +20,7 @@ import pytest
 from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError, logging_thread
 from replidict.node import futures, key_ranges
 from replidict.threads import OwnThread, Workers
-from tests.support.clusters import Dict, free_addresses, host_of, wait_until
+from tests.support.clusters import Dict, free_addresses, host_of, standing_still, wait_until
 from tests.support.line_interrupts import interrupted
 
 pytestmark = pytest.mark.slow
@@ -420,7 +420,8 @@ def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytes
             pass
 
     with lock:
-        d.submit("a", 1).add_done_callback(wait)
+        with standing_still(d):  # the callback of a finished future would run in this thread, and deadlock
+            d.submit("a", 1).add_done_callback(wait)
         assert waiting.wait(TIMEOUT)
         d.close()
     assert d._host.futures._thread.join(TIMEOUT)
