@@ -103,7 +103,7 @@ class Options:
     """How long a node waits for the GIL in a busy program, in seconds. If other threads are computing while writes or
     linearizable reads are under way, the node lowers `sys.setswitchinterval` to this value, and restores it within a
     second after the last such call. An interval that the program has set itself is never changed. None turns this
-    off."""
+    off. The minimum is a microsecond."""
 
     replace_after: float = 60.0
     """How long a voter may be silent before the leader gives its vote to a standby, in seconds. It applies only to

@@ -842,6 +842,7 @@ P = ParamSpec("P")
 def _with_arguments_of(make: Callable[P, object]) -> Callable[[Callable[..., Returned]], Callable[P, Returned]]:
     def same(function: Callable[..., Returned]) -> Callable[P, Returned]:
         returned = inspect.signature(function).return_annotation
+        # `inspect.signature` reads this attribute, but the type `Callable` doesn't declare it.
         function.__signature__ = inspect.signature(make).replace(return_annotation=returned)  # type: ignore[attr-defined]
         return function
 

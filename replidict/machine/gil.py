@@ -21,7 +21,7 @@ def yield_gil() -> None:
         pause()
 
 
-def stretched(interval: float, took: float) -> float:
+def throttled_interval(interval: float, took: float) -> float:
     """Return after how many seconds to repeat a periodic check that has taken `took` seconds.
 
     Beside long native calls, each access to a file costs a long wait for the GIL. A check could then be due again as

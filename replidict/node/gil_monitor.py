@@ -100,7 +100,7 @@ class GilMonitor:
             sleep(NAP)
             wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
             is_long = wait >= 0.8 * interval
-            self._samples.append((wait, unaided(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
+            self._samples.append((wait, scaled_wait(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
         self._sampled_at, self._others = now, others
         self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
         long_samples = sum(unaided > 0 for _, unaided in self._samples)
@@ -108,11 +108,11 @@ class GilMonitor:
         nonblocking.keep_gil(self, self.is_busy)
 
 
-def unaided(wait: float, interval: float, unlowered: float) -> float:
+def scaled_wait(wait: float, interval: float, unlowered: float) -> float:
     """Return how long a wait for the GIL at this switch interval would have been at the unlowered one.
 
-    Each turn of another thread would have been longer. A wait has about as many turns as there are threads, at most:
-    if it is longer, it was for a native call, which the interval doesn't interrupt.
+    Each turn of another thread would have been longer. At most one turn per thread is counted. The rest of the wait was
+    presumably spent in a native call, whose length doesn't depend on the interval.
     """
     if interval >= unlowered:
         return wait

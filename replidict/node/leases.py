@@ -226,7 +226,7 @@ class HeldLeases:
             return why
         return (
             f"{why}. Other threads of this process keep the GIL for {wait * 1e3:.0f} ms at a time, and a renewal needs "
-            "it many times: use a longer ttl=, or share=True"
+            "it many times: use a longer ttl=, or share=True if the node runs in this process"
         )
 
     def expire(self, lease: HeldLease, why: str, *, revoke: bool = True) -> None:

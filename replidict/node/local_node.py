@@ -27,7 +27,7 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.logging_thread import Logger
-from replidict.machine.gil import stretched
+from replidict.machine.gil import throttled_interval
 from replidict.machine.outcomes import Changes, Outcome
 from replidict.machine.state_machine import StateMachine
 from replidict.node.gil_monitor import GilMonitor
@@ -351,7 +351,7 @@ LONGEST_PAUSE = 1.0
 """The longest time that the node's thread sleeps, in seconds."""
 
 CHECK_EVERY = 1.0
-"""How often the node checks that it still owns its directory, in seconds."""
+"""How often the node checks that it still owns its directory, in seconds. Slow checks are throttled."""
 
 
 class Waker:
@@ -513,7 +513,7 @@ class Ticker(OwnThread):
             if now >= check_at:
                 began = clock()
                 self._check()
-                check_at = began + stretched(CHECK_EVERY, clock() - began)
+                check_at = began + throttled_interval(CHECK_EVERY, clock() - began)
 
     def _note_calls(self) -> None:
         if self._node.has_new_calls():

@@ -8,7 +8,7 @@ Rules:
 1. Before each commit, the node checks that the database and the write-ahead log at its path are the ones that it has
    open. That usually takes one `stat`, of the directory, whose change time moves whenever a name in it changes.
 2. File systems round that time, so a second change may not move it. A very recent change time is therefore not trusted.
-   For file systems that round to whole seconds, the node also checks the files themselves once a second.
+   For file systems that round to whole seconds, the node also checks the files themselves, normally once a second.
 3. A deleted directory takes its lock with it, and a new process would found an empty dict in its place. So on Linux a
    node listens on an abstract socket that is named after its path, and a process asks there before it locks the
    directory. If no answer comes, the process continues.

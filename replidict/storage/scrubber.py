@@ -41,7 +41,7 @@ import msgspec
 from replidict.errors import EncodingError, brief
 from replidict.logging_thread import Logger
 from replidict.machine.equality import canonical_key
-from replidict.machine.gil import stretched
+from replidict.machine.gil import throttled_interval
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.storage import schema
@@ -329,7 +329,7 @@ class Shrinker:
                     store.tidy()
             began = self._clock()
             (pages, free), room = store.pages(), store.measure()
-            self._check_at = now + stretched(SHRINK_EVERY, self._clock() - began)
+            self._check_at = now + throttled_interval(SHRINK_EVERY, self._clock() - began)
             self._free.append(free)
             if room <= 0:
                 store.has_room()  # frees space as the next write would, so that the disk isn't reported full too early

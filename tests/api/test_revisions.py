@@ -52,7 +52,7 @@ def test_delete_with_a_revision(any_dict):
 
 
 def test_a_failed_set_if_deletes_nothing(d):
-    """Its result, None, is not taken for no condition, which would remove somebody else's key."""
+    """`delete` refuses its result, None. An unconditional delete would remove somebody else's key."""
     d["owner"] = "other"
     mine = d.set_if("owner", "me", revision=None)
     with pytest.raises(ValueError, match="revision=None: must be a revision"):

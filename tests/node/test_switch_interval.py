@@ -165,9 +165,9 @@ def test_an_interval_that_python_would_round_to_0_is_refused():
 
 def test_a_long_native_call_is_not_taken_for_many_turns():
     """Computing threads take longer turns at the default interval, but a native call lasts as long as it does."""
-    assert gil_monitor.unaided(0.0002, 0.0002, DEFAULT) == pytest.approx(DEFAULT)
-    assert gil_monitor.unaided(0.1, DEFAULT, DEFAULT) == 0.1
-    assert 10 < gil_monitor.unaided(10, 0.0002, DEFAULT) < 20
+    assert gil_monitor.scaled_wait(0.0002, 0.0002, DEFAULT) == pytest.approx(DEFAULT)
+    assert gil_monitor.scaled_wait(0.1, DEFAULT, DEFAULT) == 0.1
+    assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT) < 20
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
