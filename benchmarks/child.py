@@ -312,7 +312,7 @@ class Jobs:
     def waiting_workers(self, *, count: int) -> None:
         """Let `count` coroutines wait for jobs that never come."""
         store: Any = self._store
-        queue, waiting = store.dict.aio.queue("no jobs/"), store.dict._host.node.machine.coordination.queues.waiting
+        queue, waiting = store.dict.aio.queue("no jobs/"), store.dict._runner.copy.machine.coordination.queues.waiting
 
         async def wait() -> None:
             await asyncio.gather(*(queue.get() for _ in range(count)))
@@ -337,7 +337,7 @@ class Jobs:
     def file_bytes(self) -> int:
         """Return the size of the node's database."""
         store: Any = self._store
-        return os.path.getsize(os.path.join(store.dict._host.path, "replidict.db"))
+        return os.path.getsize(os.path.join(store.dict._runner.path, "replidict.db"))
 
     def paced(self, *, kind: str, per_second: float | None, seconds: float) -> dict[str, Any]:
         """Write, or read linearizably, from one thread."""

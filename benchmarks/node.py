@@ -55,7 +55,7 @@ class Replidict:
 
     def node_process(self) -> int:
         """Return the id of the process that runs the node of a shared dict."""
-        with unix.call(Path(self.dict._host.path)) as sock:
+        with unix.call(Path(self.dict._runner.path)) as sock:
             return unix.peer_of(sock)[1] or 0
 
     def follow(self, key: str) -> Iterator[bytes]:

@@ -33,10 +33,10 @@ from replidict.errors import (
     TransactionConflict,
 )
 from replidict.machine.codec import Codec
-from replidict.node.backups import Backup
 from replidict.options import Options
 from replidict.security import TLS
 from replidict.status import LockInfo, Member, Status
+from replidict.storage.backup import Backup
 from replidict.version import __version__
 
 __all__ = [

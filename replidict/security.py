@@ -40,8 +40,8 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from replidict.errors import ReplidictError, SecurityError, brief
-from replidict.logging_thread import Logger
-from replidict.paths import expand_home
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.paths import expand_home
 
 if TYPE_CHECKING:
     import ssl

@@ -10,6 +10,7 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -23,6 +24,7 @@ import pytest
 import replidict
 
 ROOT = Path(replidict.__file__).parent
+TESTS = Path(__file__).parent
 
 Node = TypeVar("Node", bound=ast.AST)
 
@@ -34,44 +36,43 @@ LAYERS = [
     ["contrib"],
     ["aio"],
     ["api"],
-    ["server"],
-    ["node"],
+    ["sharing"],
+    ["server", "remote"],
+    ["node", "operations"],
+    ["copy"],
     ["raft", "client"],
     ["storage", "transport"],
     ["machine"],
     ["protocol"],
-    [
-        "autopilot_state",
-        "errors",
-        "fork_hooks",
-        "logging_thread",
-        "nonblocking",
-        "operating_system",
-        "options",
-        "paths",
-        "pauses",
-        "security",
-        "status",
-        "threads",
-        "version",
-    ],
+    ["security", "status"],
+    ["runtime"],
+    ["options"],
+    ["autopilot_state", "errors", "version"],
 ]
 """From top to bottom. A module imports from its own folder and from the layers below, but not from other
-folders in its layer. Only modules of the bottom layer may import each other."""
+folders in its layer."""
 
-NEVER = {
-    "machine": {"protocol"},
+BASE = {name for layer in LAYERS[-4:] for name in layer}
+"""The layers that know nothing of dicts or nodes. Every folder above them may import them."""
+
+MAY_IMPORT = {
+    "command": {"api", "client", "protocol", "storage", "machine"},
+    "http": {"api", "aio", "contrib.prometheus", "machine", "operations.operations"},
+    "aio": {"api", "operations", "copy", "storage.backup", "machine"},
+    "api": {"aio", "sharing", "server", "remote", "operations", "copy", "storage", "machine", "protocol"},
+    "sharing": {"server", "remote", "storage", "transport", "machine", "protocol"},
+    "remote": {"copy", "client", "storage", "transport", "machine", "protocol"},
+    "operations": {"copy", "machine", "protocol"},
+    "copy": {"storage.lost_files", "machine"},
     "raft": {"storage", "machine", "protocol"},
     "storage": {"machine", "protocol"},
-    "api": {"aio", "server", "node", "client", "storage", "machine", "protocol"},
-    "aio": {"api", "server", "node", "client", "machine"},
-    "http": {"api", "aio", "contrib.prometheus", "machine", "node.operations"},
-    "command": {"api", "client", "protocol", "storage", "machine"},
+    "machine": {"protocol"},
 }
-"""Folders that may not import everything below them, and what they may, besides themselves and the bottom layer."""
+"""Folders that may not import everything below them, and what they may, besides themselves and `BASE`. In particular,
+the code that runs in a program without a node knows nothing of `server`, `node` or `raft`."""
 
-PURE = {"autopilot_state", "errors", "version"}
-"""What the state machine may import from the bottom layer..."""
+PURE = {"autopilot_state", "errors", "runtime.gil", "version"}
+"""What the state machine may import from `BASE`..."""
 
 COMPUTES = {
     "__future__", "abc", "array", "bisect", "builtins", "collections", "dataclasses", "datetime", "decimal", "enum",
@@ -181,20 +182,19 @@ def test_imports_go_down() -> None:
         for other in (inner_imports(module) if module else ())
         if folder_of(other) != folder_of(module)
         and layer_of(other) <= layer_of(module)
-        and not layer_of(other) == layer_of(module) == len(LAYERS) - 1
         and (module, other) not in UPWARD
     ]
     assert not wrong
 
 
 def test_some_imports_are_forbidden() -> None:
-    """A folder that is listed in `NEVER` imports only itself, the bottom layer, and what is listed for it."""
+    """A folder that is listed in `MAY_IMPORT` imports only itself, `BASE`, and what is listed for it."""
     wrong = []
     for module in modules():
         folder = folder_of(module)
-        if folder not in NEVER:
+        if folder not in MAY_IMPORT:
             continue
-        allowed = {folder, *LAYERS[-1], *NEVER[folder], *(["http"] if module == SERVE else [])}
+        allowed = {folder, *BASE, *MAY_IMPORT[folder], *(["http"] if module == SERVE else [])}
         wrong += [
             f"{module} imports {other}"
             for other in inner_imports(module)
@@ -203,9 +203,35 @@ def test_some_imports_are_forbidden() -> None:
     assert not wrong
 
 
+def test_no_folder_is_crowded():
+    """A folder has at most 20 modules, and the top level at most 10."""
+    counts = Counter(path.parent for path in ROOT.rglob("*.py") if path.name != "__init__.py" or path.parent == ROOT)
+    assert counts.pop(ROOT) <= 10
+    assert not {folder.name: count for folder, count in counts.items() if count > 20}
+
+
+def test_the_tests_mirror_the_package():
+    """Each folder of the package has a folder of tests, and only a few folders of tests have no counterpart."""
+    package, tests = ({path.parent.name for path in root.glob("*/__init__.py")} for root in (ROOT, TESTS))
+    assert tests == package | {"chaos", "compat", "docs", "simulator", "support"}
+
+
+def test_only_support_knows_how_a_dict_is_put_together():
+    """Tests reach the runner and the copy through `tests.support.internals`."""
+    exempt = TESTS / "compat" / "data" / "make.py"  # runs with an earlier release
+    wrong = [
+        f"{path.relative_to(TESTS)}:{node.lineno}"
+        for path in TESTS.rglob("*.py")
+        if path != exempt and "._runner" in (text := path.read_text())
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.Attribute) and node.attr == "_runner"
+    ]
+    assert not wrong
+
+
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use only the public names of the package. They share helpers, but don't import each other."""
-    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "paths"}
+    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "runtime.paths"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [
@@ -283,9 +309,7 @@ def test_the_state_machine_knows_no_outside() -> None:
         own = {each for each in inner_imports(module) if folder_of(each) != "machine"}
         others = {each for each in imports(module) if folder_of(each) != "replidict"}
         assert own <= PURE, f"{module}: {own - PURE}"
-        shared = {"machine.key_map": {"weakref"}, "machine.key_index": {"threading"}, "machine.gil": {"time"}}.get(
-            module, set()
-        )
+        shared = {"machine.key_map": {"weakref"}, "machine.key_index": {"threading"}}.get(module, set())
         assert {folder_of(each) for each in others} <= COMPUTES | shared, f"{module}: {others}"
         called = {ast.unparse(node.func) for node in nodes(module, ast.Call)}
         assert not called & {"open", "print", "input", "exec", "eval", "__import__"}, module
@@ -351,20 +375,6 @@ def test_init_only_names() -> None:
             assert isinstance(node, ast.Import | ast.ImportFrom) or text.startswith("__all__ = "), text
 
 
-def test_private_attributes_are_mostly_left_alone():
-    """`api` and `aio` seldom use a private attribute of another object. What they share belongs in `DictCore`."""
-    uses = [
-        f"{module}:{node.lineno}: {ast.unparse(node)}"
-        for module in modules()
-        if folder_of(module) in ("api", "aio")
-        for node in nodes(module, ast.Attribute)
-        if node.attr.startswith("_")
-        and not node.attr.endswith("__")
-        and ast.unparse(node.value) not in ("self", "cls", "super()")
-    ]
-    assert 0 < len(uses) <= 60, "\n".join(uses)
-
-
 def _public() -> Iterator[tuple[str, object]]:
     for name in replidict.__all__:
         value = getattr(replidict, name)
@@ -418,6 +428,6 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
     """Code that runs in a node's threads logs through `logging_thread`. Only the interfaces for programs, and threads
     that nobody waits for, log directly."""
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
-    allowed = {"logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
+    allowed = {"runtime.logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
     allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
     assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed

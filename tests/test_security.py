@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from replidict import ReplicatedDict
 from replidict.errors import ReplidictError, SecurityError
 from replidict.security import TLS, certificate_is_for, member_of, security_for, split_address
-from replidict.server import open_node
+from replidict.server import node_runner
 from tests.support.clusters import free_addresses, wait_until
 from tests.support.wire import Certificates
 
@@ -165,7 +165,7 @@ def test_new_files_are_noticed(
 ) -> None:
     """An open node soon uses new certificate files. If they are incomplete or deleted, it goes on with the old
     certificates."""
-    monkeypatch.setattr(open_node, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(node_runner, "POLL_INTERVAL", 0.01)
     certificates = Certificates(tmp_path)
     files = certificates.issue("node", "127.0.0.1", days=100)
     [address] = free_addresses(1)

@@ -23,7 +23,7 @@ TOOLS = ["pytest", "hypothesis", "trustme", "httpx2", "cryptography<43"]
 """What the tests need. Later releases of cryptography don't run under Debian's Wine."""
 
 SUITE = [
-    "tests/test_operating_system.py",
+    "tests/runtime/test_operating_system.py",
     "tests/api/test_dict.py",
     "tests/storage/test_store.py",
     "tests/node/test_cluster.py",
@@ -32,7 +32,7 @@ SUITE = [
     "tests/api/test_transactions.py",
     "tests/aio/test_async_dict.py",
     "tests/node/test_backup.py",
-    "tests/server/test_connect.py",
+    "tests/remote/test_connect.py",
 ]
 
 LEFT_OUT = "not everybody_has_a_turn and not takes_no_memory"

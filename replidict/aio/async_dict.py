@@ -33,11 +33,7 @@ from replidict.aio.watch import Watch
 from replidict.api.core import ABSENT, D, K, T, Unpicklable, V, warn_of_attribute
 from replidict.api.internals import core_of
 from replidict.api.leases import BaseLease, request_lease
-from replidict.api.locks import (
-    Held,
-    lock_spec,
-    permit_spec,
-)
+from replidict.api.locks import Held, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, all_counts
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.api.transact import Attempts, Body
@@ -45,13 +41,13 @@ from replidict.api.transaction import Commit, Transaction, conflict
 from replidict.api.views import Values, Versioned
 from replidict.api.watch import ANY
 from replidict.api.write_options import fence_of, modifiers_of
+from replidict.copy.waiting import Arguments, Returned, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, raise_copy
-from replidict.node.arguments import check_runs, check_takes, ttl_of, warn_of_options
-from replidict.node.backups import Backup
-from replidict.node.keyspace import warn_of_pattern
-from replidict.node.operations import ANY_REVISION
-from replidict.node.waiting import Arguments, Returned, Waiter, is_loading
+from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
+from replidict.operations.keyspace import warn_of_pattern
+from replidict.operations.operations import ANY_REVISION
 from replidict.status import LockInfo, Member, Status
+from replidict.storage.backup import Backup
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -491,7 +487,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         core = self._core
         if not snapshot:  # the watch needs the current revision, so it waits like a plain read
             core.await_loaded()
-        if core.node.is_readable:
+        if core.copy.is_readable:
             warn_of_pattern(core.keyspace, key, prefix)
         return Watch(self._driver, key, prefix, after, snapshot, resync)
 
@@ -566,7 +562,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             'text'
         """
         core, waiter = self._core, self._driver.waiter()
-        if is_loading(core.node):
+        if core.copy.is_loading:
             await self._driver.run(Waiter.until_loaded, core.timeout)
         token = fence_of(fence, core)
         check_runs(function, "transact")
@@ -769,8 +765,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         check_runs(work, "run_as_leader")
         check_takes(work, "run_as_leader", "held")
-        if self._core.node.failure is not None:
-            raise_copy(self._core.node.failure)
+        if self._core.copy.failure is not None:
+            raise_copy(self._core.copy.failure)
         return Leadership(self._driver, lock_spec(name, ttl, False, info), work)
 
     def leader(self, name: str) -> LockInfo | None:

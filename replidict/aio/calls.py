@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from typing_extensions import override
 
-from replidict.node.waiting import Returned
-from replidict.threads import OWN_THREADS, clock
+from replidict.copy.waiting import Returned
+from replidict.runtime.threads import OWN_THREADS, clock
 
 
 async def in_thread(function: Callable[[], Returned]) -> Returned:

@@ -16,14 +16,9 @@ from replidict.aio.calls import ended
 from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import Unpicklable
 from replidict.api.leadership import WorkResult, next_pause
-from replidict.api.locks import (
-    Held,
-    acquire,
-    is_held,
-    release,
-)
+from replidict.api.locks import Held, acquire, is_held, release
+from replidict.copy.locks import LockSpec
 from replidict.errors import ClosedError, LockLost, ReplidictError, brief
-from replidict.node.locks import LockSpec
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +71,7 @@ class Leadership(Unpicklable):
         await self.stop()
 
     async def _campaign(self) -> None:
-        node, pause = self._core.node, 0.0
+        copy, pause = self._core.copy, 0.0
         while True:
             waiter = self._driver.waiter()
             try:
@@ -85,17 +80,17 @@ class Leadership(Unpicklable):
             except ClosedError:
                 return
             except ReplidictError as error:
-                if node.failure is None:
+                if copy.failure is None:
                     self.error = error
                     logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
                 return
             assert held is not None, "it waits for as long as it takes"
-            began = node.clock()
+            began = copy.clock()
             result = await self._lead(held, waiter)
             if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, node.clock() - began) if result is WorkResult.FAILED else 0.0
-            await asyncio.sleep(pause * node.engine.rng.uniform(1, 2))
+            pause = next_pause(pause, copy.clock() - began) if result is WorkResult.FAILED else 0.0
+            await asyncio.sleep(pause * copy.consensus.rng.uniform(1, 2))
 
     async def _lead(self, held: Held, waiter: TaskWaiter) -> WorkResult:
         """Run the work once, and release the lock."""
@@ -108,14 +103,14 @@ class Leadership(Unpicklable):
             work.cancel()
             await asyncio.wait([work])
         except asyncio.CancelledError:
-            self._core.node.locks.end_work(held._request)
+            self._core.copy.locks.end_work(held._request)
             work.cancel()
             with suppress(asyncio.CancelledError):  # raised if `stop` is called twice
                 await ended(work, self._core.timeout)
             if work.done():
                 self._outcome(work, held)
             else:
-                self._core.node.locks.abandon_work(held._request)
+                self._core.copy.locks.abandon_work(held._request)
             raise
         else:
             return self._outcome(work, held)

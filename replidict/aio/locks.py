@@ -7,12 +7,9 @@ import asyncio
 from typing_extensions import override
 
 from replidict.aio.waiting import Driver
-from replidict.api.locks import (
-    BaseLock,
-    Held,
-)
+from replidict.api.locks import BaseLock, Held
+from replidict.copy.locks import LockSpec
 from replidict.errors import ReplidictError
-from replidict.node.locks import LockSpec
 
 
 class Lock(BaseLock):

@@ -14,8 +14,8 @@ from replidict.api.locks import Held
 from replidict.api.queues import BaseJob, BaseQueue
 from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
 from replidict.api.transaction import Transaction, warn_if_in_body
+from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
-from replidict.node.waiting import Steps, Waiter
 
 
 class HasDriver(HasCore[V], Protocol[V]):
@@ -49,7 +49,7 @@ class Stream(BaseStream[V]):
         if t is not None:
             self._append_with(t, value, timeout)
             return None
-        warn_if_in_body(self._core.node, "append")
+        warn_if_in_body(self._core.copy, "append")
         return self._append_now(value, timeout)
 
     async def _append_now(self, value: V, timeout: float | None) -> int:
@@ -212,7 +212,7 @@ class Queue(BaseQueue[V]):
         if t is not None:
             self._put_with(t, value, priority, delay, unique, timeout)
             return None
-        warn_if_in_body(self._core.node, "put")
+        warn_if_in_body(self._core.copy, "put")
         return self._put_now(value, priority, delay, unique, timeout)
 
     async def _put_now(self, value: V, priority: int, delay: float, unique: str | None, timeout: float | None) -> int:

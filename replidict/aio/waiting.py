@@ -1,4 +1,4 @@
-"""How coroutines wait for a node: they run the generators of `node.waiting`, and are woken through their event loop.
+"""How coroutines wait for a node: they run the generators of `copy.waiting`, and are woken through their event loop.
 
 Each step of the node wakes an event loop only once, however many answers there are.
 
@@ -24,10 +24,10 @@ from weakref import WeakKeyDictionary, ref
 from typing_extensions import override
 
 from replidict.api.core import DictCore
-from replidict.logging_thread import Logger
-from replidict.node.local_node import LocalNode, StepEnd
-from replidict.node.proposals import Write
-from replidict.node.waiting import Arguments, Returned, Steps, Waiter
+from replidict.copy.dict_copy import DictCopy, StepEnd
+from replidict.copy.proposals import Write
+from replidict.copy.waiting import Arguments, Returned, Steps, Waiter
+from replidict.runtime.logging_thread import Logger
 
 logger = Logger(__name__)
 
@@ -84,8 +84,8 @@ class TaskWaiter(Waiter):
 
     __slots__ = ("_inbox", "_waiting", "woken")
 
-    def __init__(self, node: LocalNode, inbox: Inbox) -> None:
-        self.node, self._inbox = node, inbox
+    def __init__(self, copy: DictCopy, inbox: Inbox) -> None:
+        self.copy, self._inbox = copy, inbox
         self._waiting: asyncio.Future[None] | None = None
         self.woken = False
         """Whether `wake` has been called since the last wait."""
@@ -97,7 +97,7 @@ class TaskWaiter(Waiter):
 
     @override
     def _interrupted(self, write: Write, seconds: float) -> None:
-        self.node.proposals.detach(write, seconds)
+        self.copy.proposals.detach(write, seconds)
 
     async def run(self, steps: Steps[Returned]) -> Returned:
         """Run a generator that was given this waiter, and return its result."""
@@ -162,11 +162,11 @@ class Driver:
 
     def waiter(self) -> TaskWaiter:
         """Return a new waiter for the running event loop."""
-        return TaskWaiter(self.core.node, self._inbox())
+        return TaskWaiter(self.core.copy, self._inbox())
 
     def _inbox(self) -> Inbox:
         loop = asyncio.get_running_loop()
-        return self._inboxes.get(loop) or self._inboxes.setdefault(loop, Inbox(loop, self.core.node.step_end))
+        return self._inboxes.get(loop) or self._inboxes.setdefault(loop, Inbox(loop, self.core.copy.step_end))
 
     def run(
         self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments

@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Protocol, Ty
 
 from typing_extensions import override
 
+from replidict.copy.calls import is_current, is_recent
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.futures import Futures
+from replidict.copy.runner import StopCallbacks
+from replidict.copy.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter
 from replidict.machine.codec import Codec
 from replidict.machine.custom_codec import labelled
-from replidict.node.arguments import seconds_of, text_of
-from replidict.node.backups import Backup
-from replidict.node.calls import is_current, is_recent
-from replidict.node.futures import Futures
-from replidict.node.keyspace import Keyspace
-from replidict.node.local_node import LocalNode
-from replidict.node.operations import Operations
-from replidict.node.value_codec import ValueCodec
-from replidict.node.waiting import Arguments, Returned, Steps, ThreadWaiter, Waiter, is_loading
+from replidict.operations.arguments import seconds_of, text_of
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.operations import Operations
+from replidict.operations.value_codec import ValueCodec
 from replidict.options import Options
 from replidict.protocol.peer_messages import AddMember, RemoveMember
-from replidict.server.open_node import StopCallbacks
 from replidict.status import Member, Status
+from replidict.storage.backup import Backup
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
@@ -62,11 +62,11 @@ class BackupMaker(Protocol):
         """Write a backup to a new file."""
 
 
-class Host(Protocol):
-    """What runs a dict's copy: an `OpenNode`, a `CopyHost`, or the simulator. Reading an attribute never blocks."""
+class Runner(Protocol):
+    """What runs a dict's copy. Reading an attribute never blocks."""
 
     @property
-    def node(self) -> LocalNode:
+    def copy(self) -> DictCopy:
         """This process's copy of the dict. It may not be readable yet."""
 
     @property
@@ -108,30 +108,30 @@ class DictCore(Generic[K, V]):
 
     def __init__(
         self,
-        host: Host,
+        runner: Runner,
         codec: Codec,
         options: Options,
         timeout: float,
         view: tuple[Keyspace, ValueCodec] | None = None,
     ) -> None:
         """`view` defaults to the whole dict, without a type."""
-        self.host, self.node, self.options, self.timeout = host, host.node, options, timeout
-        machine = self.node.machine
+        self.runner, self.copy, self.options, self.timeout = runner, runner.copy, options, timeout
+        machine = self.copy.machine
         self.keyspace, self.codec = view or (
             Keyspace(machine, options),
             ValueCodec(labelled(codec, machine.is_fully_labelled), options),
         )
-        self.operations = Operations[K, V](self.node, self.keyspace, self.codec)
+        self.operations = Operations[K, V](self.copy, self.keyspace, self.codec)
         self.parent: DictCore[Any, Any] | None = None
         """For a sub-dict, the core that it was made from. This reference keeps the node open."""
 
     @classmethod
-    def owning(cls, host: Host, codec: Codec, options: Options, timeout: float) -> DictCore[K, V]:
+    def owning(cls, runner: Runner, codec: Codec, options: Options, timeout: float) -> DictCore[K, V]:
         """Return the core of a newly opened dict. The host is closed when the core is garbage-collected."""
-        core = cls(host, codec, options, timeout)
-        core.node.timeout = timeout
+        core = cls(runner, codec, options, timeout)
+        core.copy.timeout = timeout
         # When the interpreter exits, `open_node` and `copy_host` close all nodes that are still open.
-        weakref.finalize(core, host.close_unreferenced).atexit = False
+        weakref.finalize(core, runner.close_unreferenced).atexit = False
         return core
 
     def sub(self, prefix: str, kind: Any = None) -> DictCore[str, Any]:
@@ -147,7 +147,7 @@ class DictCore(Generic[K, V]):
 
     def view(self, keyspace: Keyspace, codec: ValueCodec) -> DictCore[Any, Any]:
         """Return a core for the same node, with another keyspace or codec."""
-        core: DictCore[Any, Any] = type(self)(self.host, codec.codec, self.options, self.timeout, (keyspace, codec))
+        core: DictCore[Any, Any] = type(self)(self.runner, codec.codec, self.options, self.timeout, (keyspace, codec))
         core.parent = self
         return core
 
@@ -157,25 +157,25 @@ class DictCore(Generic[K, V]):
 
     def run(self, steps: Callable[[Waiter, *Arguments], Steps[Returned]], *arguments: *Arguments) -> Returned:
         """Run the generator `steps(waiter, *arguments)` in this thread, and return its result."""
-        waiter = ThreadWaiter(self.node)
+        waiter = ThreadWaiter(self.copy)
         return waiter.run(steps(waiter, *arguments))
 
     def await_loaded(self) -> None:
         """Block until an attached process has received its copy. Coroutines use `Waiter.until_loaded` instead."""
-        if is_loading(self.node):
-            self.node.await_copy()
+        if self.copy.is_loading:
+            self.copy.await_copy()
 
     def wait_before_read(
         self, linearizable: bool, max_staleness: float | None, timeout: float | None
     ) -> Callable[[Waiter], Steps[None]] | None:
         """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
-        node = self.node
+        copy = self.copy
         seconds = self.timeout if timeout is None else self.seconds(timeout)  # validated even if nothing has to wait
         if linearizable:
-            is_fresh = is_current(node)
+            is_fresh = is_current(copy)
         else:
-            is_fresh = max_staleness is None or is_recent(node, seconds_of(max_staleness, "max_staleness"))
-        if is_fresh and node.is_readable:
+            is_fresh = max_staleness is None or is_recent(copy, seconds_of(max_staleness, "max_staleness"))
+        if is_fresh and copy.is_readable:
             return None
         return partial(Waiter.until_readable if is_fresh else Waiter.read_barrier, seconds=seconds)
 

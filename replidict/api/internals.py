@@ -8,12 +8,12 @@ from typing import Any
 
 from replidict.api.core import DictCore, K, V
 from replidict.api.replicated_dict import ReplicatedDict, SubDict
+from replidict.copy.statistics import Recent
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
-from replidict.node.queues import jobs_of
-from replidict.node.statistics import Recent
+from replidict.operations.queues import jobs_of
 from replidict.options import Options
-from replidict.server.open_node import OpenNode
+from replidict.server.node_runner import NodeRunner
 
 
 def core_of(d: ReplicatedDict[K, V]) -> DictCore[K, V]:
@@ -47,18 +47,18 @@ def options_of(d: ReplicatedDict[Any, Any]) -> Options:
 
 def recent_of(d: ReplicatedDict[Any, Any]) -> Recent:
     """Return statistics about the last few minutes. Does not block."""
-    return core_of(d).node.statistics.recent()
+    return core_of(d).copy.statistics.recent()
 
 
 def runs_node(d: ReplicatedDict[Any, Any]) -> bool:
     """Whether the node runs in this process. If so, `recent_of` also counts the writes of attached processes."""
-    return isinstance(core_of(d).host, OpenNode)
+    return isinstance(core_of(d).runner, NodeRunner)
 
 
 def disk_bytes_of(d: ReplicatedDict[Any, Any]) -> int:
     """Return the total size of the files in the node's directory, in bytes."""
     found = 0
-    for folder, _, names in os.walk(core_of(d).host.path):
+    for folder, _, names in os.walk(core_of(d).runner.path):
         for name in names:
             with suppress(OSError):  # the file has just been removed
                 found += os.stat(os.path.join(folder, name)).st_size
@@ -68,8 +68,8 @@ def disk_bytes_of(d: ReplicatedDict[Any, Any]) -> int:
 def read_certificates(d: ReplicatedDict[Any, Any]) -> bool:
     """Reload the node's certificate files. Returns False if the node has none or runs in another process. Raises
     `SecurityError` if the files are invalid; the node then keeps using the old certificates."""
-    host = core_of(d).host
-    security = host.security if isinstance(host, OpenNode) else None
+    runner = core_of(d).runner
+    security = runner.security if isinstance(runner, NodeRunner) else None
     if security is None or security.tls is None:
         return False
     security.read_certificates()
@@ -79,8 +79,8 @@ def read_certificates(d: ReplicatedDict[Any, Any]) -> bool:
 def let_attach(d: ReplicatedDict[Any, Any]) -> None:
     """Let processes that open the directory with `share=True` attach to this node. Raises `ReplidictError` if the
     listening socket can't be opened."""
-    if isinstance(host := core_of(d).host, OpenNode):
-        host.share()
+    if isinstance(runner := core_of(d).runner, NodeRunner):
+        runner.share()
 
 
 def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, limit: int) -> list[str]:
@@ -91,4 +91,4 @@ def texts_in_order(d: ReplicatedDict[Any, Any], prefix: str, after: str | None, 
 def failed_jobs_of(d: ReplicatedDict[Any, Any], prefix: str, limit: int) -> list[JobRecord]:
     """Return the first failed jobs of a queue. Unlike `Queue.scan`, this does not decode their values."""
     core = core_of(d)
-    return [job for job, _ in jobs_of(core.node, core.keyspace.full_prefix(prefix), "failed", limit=limit)]
+    return [job for job, _ in jobs_of(core.copy, core.keyspace.full_prefix(prefix), "failed", limit=limit)]

@@ -11,17 +11,12 @@ from enum import Enum
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
-from replidict.api.locks import (
-    Held,
-    acquire,
-    is_held,
-    release,
-)
+from replidict.api.locks import Held, acquire, is_held, release
+from replidict.copy.locks import LockSpec
+from replidict.copy.waiting import ThreadWaiter, run
 from replidict.errors import ClosedError, ReplidictError
-from replidict.node.arguments import check_has_run, check_iterates_nothing
-from replidict.node.locks import LockSpec
-from replidict.node.waiting import ThreadWaiter, run
-from replidict.threads import Latch, in_node_thread
+from replidict.operations.arguments import check_has_run, check_iterates_nothing
+from replidict.runtime.threads import Latch, in_node_thread
 
 logger = logging.getLogger(__name__)
 
@@ -70,9 +65,9 @@ class Leadership(Unpicklable):
     _instead = "open the directory there with share=True, and call run_as_leader() there"
 
     def __init__(self, core: DictCore[Any, Any], spec: LockSpec, work: Callable[[Held], object]) -> None:
-        self._node, self._spec, self._work, self._timeout = core.node, spec, work, core.timeout
+        self._copy, self._spec, self._work, self._timeout = core.copy, spec, work, core.timeout
         self._core: DictCore[Any, Any] | None = core  # keeps the dict open until this candidate has stopped
-        self._waiter = ThreadWaiter(core.node)
+        self._waiter = ThreadWaiter(core.copy)
         self._stopping, self._ended = Latch(), Latch()
         self._held: Held | None = None
         self.error: Exception | None = None
@@ -95,13 +90,13 @@ class Leadership(Unpicklable):
         self._waiter.end()
         held = self._held
         if held is not None:
-            self._node.locks.end_work(held._request)
+            self._copy.locks.end_work(held._request)
         if threading.get_ident() == self._thread.ident or in_node_thread():
             return
         if not self._thread.is_alive():
             return  # the thread has ended, or this is a forked child, which has only the thread that called `fork`
         if not self._ended.wait(self._timeout) and held is not None:
-            self._node.locks.abandon_work(held._request)
+            self._copy.locks.abandon_work(held._request)
 
     def _run(self) -> None:
         try:
@@ -118,18 +113,18 @@ class Leadership(Unpicklable):
             except ClosedError:
                 return
             except ReplidictError as error:
-                if self._node.failure is None:
+                if self._copy.failure is None:
                     self.error = error
                     logger.exception("this candidate for the leadership of %r has ended", self._spec.name)
                 return
             if held is None:
                 return
-            began = self._node.clock()
+            began = self._copy.clock()
             result = self._lead(held)
             if result is WorkResult.FINISHED:
                 return
-            pause = next_pause(pause, self._node.clock() - began) if result is WorkResult.FAILED else 0.0
-            self._stopping.wait(pause * self._node.engine.rng.uniform(1, 2))
+            pause = next_pause(pause, self._copy.clock() - began) if result is WorkResult.FAILED else 0.0
+            self._stopping.wait(pause * self._copy.consensus.rng.uniform(1, 2))
 
     def _lead(self, held: Held) -> WorkResult:
         """Run `work` once, and release the lock."""
@@ -148,7 +143,7 @@ class Leadership(Unpicklable):
             if held.lost.is_set():
                 outcome = WorkResult.LOST
             try:
-                run(self._node, release, held, self._timeout)
+                run(self._copy, release, held, self._timeout)
             except ReplidictError:
                 outcome = WorkResult.LOST
         return outcome

@@ -6,13 +6,13 @@ import threading
 from typing import Any, Self
 
 from replidict.api.core import DictCore, Unpicklable
+from replidict.copy.calls import rounded
+from replidict.copy.leases import HeldLease
+from replidict.copy.proposals import result_of
+from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.errors import NotCommitted, raise_copy, waits_for_itself
-from replidict.node.calls import rounded
-from replidict.node.leases import HeldLease
-from replidict.node.proposals import result_of
-from replidict.node.waiting import Pending, Steps, Waiter, run
-from replidict.pauses import blame_pause
-from replidict.threads import in_node_thread
+from replidict.runtime.pauses import blame_pause
+from replidict.runtime.threads import in_node_thread
 
 
 class BaseLease(Unpicklable):
@@ -21,7 +21,7 @@ class BaseLease(Unpicklable):
     _instead = "open the directory there with share=True, and call lease() there"
 
     def __init__(self, core: DictCore[Any, Any], held: HeldLease) -> None:
-        self._node, self._leases, self._held, self._timeout = core.node, core.node.leases, held, core.timeout
+        self._copy, self._leases, self._held, self._timeout = core.copy, core.copy.leases, held, core.timeout
         self._core: object = core
         """A reference that keeps the dict open until the lease is revoked."""
 
@@ -104,7 +104,7 @@ class Lease(BaseLease):
             >>> lease.lost.is_set()
             True
         """
-        run(self._node, self._revoke)
+        run(self._copy, self._revoke)
 
     def __enter__(self) -> Self:
         return self
@@ -115,21 +115,21 @@ class Lease(BaseLease):
 
 def request_lease(waiter: Waiter, ttl: float, seconds: float) -> Steps[HeldLease]:
     """Request a lease, and wait up to `seconds` until it is granted."""
-    node = waiter.node
+    copy = waiter.copy
     if in_node_thread():
         raise waits_for_itself(NotCommitted, "no lease was requested")
     yield from waiter.until_loaded(seconds)
-    if node.failure is not None:
-        raise_copy(node.failure)
+    if copy.failure is not None:
+        raise_copy(copy.failure)
     answer = Pending(waiter)
-    held, write = node.leases.ask(ttl, answer.finish)
+    held, write = copy.leases.ask(ttl, answer.finish)
     try:
         if not (yield from answer.wait(seconds)):
             if pause := blame_pause(seconds, "timeout="):
                 raise NotCommitted(f"no lease was granted within {rounded(seconds)} s: {pause}")
-            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s. Check {node.needed}")
+            raise NotCommitted(f"no majority granted a lease within {rounded(seconds)} s. Check {copy.needed}")
         result_of(write)
     except BaseException:
-        node.leases.revoke(held, "nobody waited for it")
+        copy.leases.revoke(held, "nobody waited for it")
         raise
     return held

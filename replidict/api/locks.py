@@ -7,6 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
+from replidict.copy.calls import NOTHING, rounded, why_unanswered
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
+from replidict.copy.proposals import result_of
+from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import (
     LockLost,
     LockTimeout,
@@ -16,16 +21,11 @@ from replidict.errors import (
     brief,
     waits_for_itself,
 )
-from replidict.logging_thread import Logger
 from replidict.machine.locks import EXCLUSIVE
-from replidict.node.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
-from replidict.node.calls import NOTHING, rounded, why_unanswered
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import ASKED, HELD, OVER, WAITING, JobSpec, LockRequest, LockSpec
-from replidict.node.proposals import result_of
-from replidict.node.waiting import Pending, Steps, Waiter
+from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import in_node_thread
 from replidict.status import LockInfo
-from replidict.threads import in_node_thread
 
 logger = Logger(__name__)
 
@@ -52,10 +52,10 @@ class Held(Unpicklable):
 
     _instead = "send its `token`, or acquire the lock there"
 
-    def __init__(self, node: LocalNode, request: LockRequest, core: DictCore[Any, Any] | None) -> None:
+    def __init__(self, copy: DictCopy, request: LockRequest, core: DictCore[Any, Any] | None) -> None:
         """The reference to `core` keeps the dict open until the lock is released."""
-        self._node, self._request, self._core = node, request, core
-        node.locks.release_with(self, request)
+        self._copy, self._request, self._core = copy, request, core
+        copy.locks.release_with(self, request)
 
     @property
     def name(self) -> str:
@@ -85,7 +85,7 @@ class Held(Unpicklable):
         Raises:
             LockLost: The lock was lost, may have been lost, or was released.
         """
-        self._node.locks.check(self._request)
+        self._copy.locks.check(self._request)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Register a function to be called when the lock is lost, or at once if it is already lost.
@@ -101,7 +101,7 @@ class Held(Unpicklable):
         """
         check_plain(callback, "on_lost", HAND_OVER)
         check_takes(callback, "on_lost")
-        self._node.locks.call_when_lost(self._request, callback)
+        self._copy.locks.call_when_lost(self._request, callback)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}, token {self.token}{', lost' if self.lost.is_set() else ''}>"
@@ -174,7 +174,7 @@ def renewed_at(held: Held) -> float:
 def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
     """Release a lock, and wait up to `seconds` until the release is applied. A node's thread does not wait. Raises
     `LockLost` if the lock had already been lost."""
-    locks, request = waiter.node.locks, held._request
+    locks, request = waiter.copy.locks, held._request
     held._core = None
     try:
         locks.check(request)
@@ -196,13 +196,13 @@ def release(waiter: Waiter, held: Held, seconds: float) -> Steps[None]:
         # By now, the release has been retried and applied. If the node stopped first, the lock expires with its lease.
         return
     if was_held is not True and not any(each.result is True for each in request.releases):
-        loss = waiter.node.leases.recent_loss()
+        loss = waiter.copy.leases.recent_loss()
         raise LockLost(f"the lock {held.name!r} was lost: the log says that it is no longer held{loss}")
 
 
 def withdraw(held: Held) -> None:
     """Release a lock without waiting. Does not raise if the lock was lost."""
-    held._node.locks.withdraw(held._request)
+    held._copy.locks.withdraw(held._request)
 
 
 # -- lock waiting -----------------------------------------------------------------------------------------------------
@@ -225,44 +225,44 @@ def acquire(
     Returns None if the request was not granted. It is then withdrawn, as it is if the caller is interrupted. Raises the
     error that stopped the node, or `ReplidictError` if the name belongs to another kind of lock.
     """
-    node = waiter.node
+    copy = waiter.copy
     if in_node_thread():
         raise waits_for_itself(NotCommitted, f"the lock {spec.name!r} was not requested, and is not held")
-    if not node.is_readable:
-        yield from waiter.until_loaded(node.timeout)
-    deadline = None if seconds is None else node.clock() + seconds
+    if not copy.is_readable:
+        yield from waiter.until_loaded(copy.timeout)
+    deadline = None if seconds is None else copy.clock() + seconds
     while True:
-        request = node.locks.request(spec, waiter.wake)
+        request = copy.locks.request(spec, waiter.wake)
         if core is None:
             request.internal = True
         try:
-            node.locks.ask(request, spec, wait)
+            copy.locks.ask(request, spec, wait)
             while (state := request.state) is ASKED or state is WAITING:
-                if not (yield None if deadline is None else max(deadline - node.clock(), 0.0)):
+                if not (yield None if deadline is None else max(deadline - copy.clock(), 0.0)):
                     break
             if state is HELD:
-                return Held(node, request, core)
+                return Held(copy, request, core)
             if state is not OVER:
-                node.locks.withdraw(request)
+                copy.locks.withdraw(request)
                 if warn and state is ASKED and seconds is not None:
-                    _log_unanswered(node, spec.name, seconds, wait)
+                    _log_unanswered(copy, spec.name, seconds, wait)
                 return None
             if request.error is not None:
                 raise request.error
             # The request has only lost its lease. Repeat it with a new one, at the back of the queue.
         except BaseException:
-            node.locks.withdraw(request)
+            copy.locks.withdraw(request)
             raise
 
 
-def _log_unanswered(node: LocalNode, name: str, seconds: float, wait: bool) -> None:
+def _log_unanswered(copy: DictCopy, name: str, seconds: float, wait: bool) -> None:
     """Log that `acquire` returns False without knowing whether the lock is held, unless its timeout was just short."""
-    if not wait or seconds >= ANSWER_TIME or node.status().leader is None:
+    if not wait or seconds >= ANSWER_TIME or copy.status().leader is None:
         logger.warning(
             "the lock %r was not acquired, although it may be free: there was no answer within %s s, because %s",
             name,
             rounded(seconds),
-            why_unanswered(node, seconds),
+            why_unanswered(copy, seconds),
         )
 
 
@@ -270,7 +270,7 @@ def current_holders(waiter: Waiter, name: str, seconds: float) -> Steps[tuple[Lo
     """Return who holds a lock once the requests that this process has withdrawn are gone. Raises `NotCommitted` or
     `OutcomeUnknown` if no majority answers within `seconds`."""
     yield from waiter.write(NOTHING, seconds)  # a write, unlike a read, is applied after the withdrawals
-    return waiter.node.lock_infos(name)
+    return waiter.copy.lock_infos(name)
 
 
 def check_flag(value: object, name: str) -> None:
@@ -301,16 +301,16 @@ def waiting_for(blocking: object, timeout: float | None, answer: float) -> tuple
     return True, timeout
 
 
-def not_obtained(node: LocalNode, name: str, seconds: float) -> LockTimeout:
+def not_obtained(copy: DictCopy, name: str, seconds: float) -> LockTimeout:
     """Return the error for a `with` block whose lock was not acquired in time."""
-    lock = node.machine.coordination.locks.by_name.get(name)
+    lock = copy.machine.coordination.locks.by_name.get(name)
     tickets = [] if lock is None else list(lock.holders.values())[:3]
-    mine = node.locks.holder
+    mine = copy.locks.holder
     held = "; ".join(f"{t.holder}{' (this process)' * (t.holder == mine)} {t.info}".strip() for t in tickets)
-    if held and node.status().leader is not None:  # without a leader, this information may be outdated
+    if held and copy.status().leader is not None:  # without a leader, this information may be outdated
         why = f"it is held by {held}. Try again, or wait longer with acquire(timeout=...)"
     else:
-        why = why_unanswered(node, seconds)
+        why = why_unanswered(copy, seconds)
     return LockTimeout(f"the lock {name!r} was not obtained within {rounded(seconds)} s: {why}")
 
 
@@ -353,7 +353,7 @@ class BaseLock(Unpicklable):
         Raises:
             ClosedError, StorageError: The node has stopped.
         """
-        return len(self._core.node.lock_infos(self.name)) >= max(self._spec.permits, 1)
+        return len(self._core.copy.lock_infos(self.name)) >= max(self._spec.permits, 1)
 
     def _acquire(self, waiter: Waiter, blocking: bool, timeout: float | None, warn: bool = True) -> Steps[Held | None]:
         wait, seconds = waiting_for(blocking, timeout, self._core.timeout)
@@ -365,7 +365,7 @@ class BaseLock(Unpicklable):
     def _enter(self, waiter: Waiter) -> Steps[Held]:
         held = yield from self._acquire(waiter, True, self._core.timeout, warn=False)
         if held is None:
-            raise not_obtained(self._core.node, self.name, self._core.timeout)
+            raise not_obtained(self._core.copy, self.name, self._core.timeout)
         return held
 
     def _release(self, waiter: Waiter, n: int) -> Steps[None]:

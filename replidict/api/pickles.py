@@ -15,10 +15,10 @@ from replidict.api.streams import Entry
 from replidict.api.views import Versioned
 from replidict.api.watch import Change, Event
 from replidict.autopilot_state import MemberChange
-from replidict.node.backups import Backup
 from replidict.options import Options
 from replidict.security import TLS
 from replidict.status import LockInfo, Member, Status
+from replidict.storage.backup import Backup
 
 
 def _move_to_package(kind: type) -> None:
@@ -38,6 +38,7 @@ for _kind in (
     _move_to_package(_kind)
 
 # Old pickles name modules that no longer exist: `views` and `backup` in release 0.1.0, the other two in 0.2.0.
+# Those of 0.3.0 name `node.backups.Backup`, which that module still imports.
 # `replidict` exports all their classes, so these names are aliases for it.
 for _name in ("views", "backup", "api.watched_changes", "node.online_backup"):
     sys.modules.setdefault(f"replidict.{_name}", sys.modules["replidict"])

@@ -11,16 +11,16 @@ from typing import Any, Generic, NamedTuple, Self, overload
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.locks import Held, acquire, check_flag, release, withdraw
 from replidict.api.transaction import Transaction, TransactionState, state_of, warn_if_in_body
+from replidict.copy.calls import Prepared, rounded, why_unanswered
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.leases import milliseconds
+from replidict.copy.locks import JobRequest, JobSpec
+from replidict.copy.waiting import Pending, Steps, Waiter
 from replidict.errors import DecodingError, LeaseLost, LockLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
-from replidict.node.arguments import number_of, seconds_of, text_of, ttl_of
-from replidict.node.calls import Prepared, rounded, why_unanswered
-from replidict.node.leases import milliseconds
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import JobRequest, JobSpec
-from replidict.node.queues import adopting, change_job, counts_of, destroy, jobs_of
-from replidict.node.waiting import Pending, Steps, Waiter
+from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
+from replidict.operations.queues import adopting, change_job, counts_of, destroy, jobs_of
 
 
 class JobCounts(NamedTuple):
@@ -145,18 +145,18 @@ class BaseJob(Unpicklable, Generic[V]):
         """Whether this process still has the job, as far as it knows."""
         if self._ended or self._request.over:
             return False
-        held = self._core.node.machine.coordination.queues.held
+        held = self._core.copy.machine.coordination.queues.held
         return not self._request.finishing or self._request.number in held
 
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
-        state = state_of(t, self._core.node, "done(t)")
+        state = state_of(t, self._core.copy, "done(t)")
         self._check()
         state.jobs.append(cmd.FinishJob(self._job.item.key, self._request.number))
         self._sent, self._request.finishing, self._transaction = self._sent or FINISHED, True, state
 
     def _note_failure(self, reason: str | BaseException) -> None:
         """Have the reason stored with the job when it is given back, unless a member's release is too old for that."""
-        if self._core.node.machine.level >= cmd.EndAttempt.level:
+        if self._core.copy.machine.level >= cmd.EndAttempt.level:
             self._request.failure = error_text(reason)
 
     def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
@@ -197,14 +197,14 @@ class BaseJob(Unpicklable, Generic[V]):
     def _check(self) -> None:
         """Raise `LeaseLost` if the job was lost."""
         try:
-            self._core.node.locks.check(self._request)
+            self._core.copy.locks.check(self._request)
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 
     def _wait_lost(self, waiter: Waiter, timeout: float | None) -> Steps[bool]:
         seconds, lost = inf if timeout is None else seconds_of(timeout, "timeout"), Pending(waiter)
         try:
-            self._core.node.locks.call_when_lost(self._request, lost.finish)
+            self._core.copy.locks.call_when_lost(self._request, lost.finish)
             return self.lost.is_set() or (yield from lost.wait(seconds))
         finally:
             with suppress(ValueError):  # it has been called
@@ -232,7 +232,7 @@ class BaseJob(Unpicklable, Generic[V]):
             self._check_ended(how)
             return
         self._check()
-        node, request, sent = self._core.node, self._request, self._sent
+        copy, request, sent = self._core.copy, self._request, self._sent
         self._sent = sent if sent in (GIVEN_BACK, FAILED) else how
         request.finishing = True  # keeps the node from reporting the job as lost when it ends
         try:
@@ -246,25 +246,25 @@ class BaseJob(Unpicklable, Generic[V]):
             raise
         if isinstance(result, bool):
             self._ended = how
-        elif sent and request.lease.id in node.machine.coordination.leases.open and not self._taken_away:
+        elif sent and request.lease.id in copy.machine.coordination.leases.open and not self._taken_away:
             self._ended = sent  # an earlier command with an unknown outcome was applied after all
         else:
             self._ended = LOST
-        node.locks.forget(request)
+        copy.locks.forget(request)
         if self._ended != how:
             self._check_ended(how)
 
     @property
     def _taken_away(self) -> str | None:
         """Why the cluster has taken the job from this worker although its lease was open, or None if it has not."""
-        return self._core.node.machine.coordination.queues.taken_away.get(self._request.number)
+        return self._core.copy.machine.coordination.queues.taken_away.get(self._request.number)
 
     def _check_ended(self, how: str) -> None:
         if self._ended in ("", LOST) and (why := self._taken_away):
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {why}") from None
         ended = self._ended or self._sent
         if ended != how:
-            loss = self._core.node.leases.recent_loss() if ended == LOST else ""
+            loss = self._core.copy.leases.recent_loss() if ended == LOST else ""
             raise LeaseLost(f"job {self.number} was {ended} before, and can't be {how} now{loss}") from None
 
     def __repr__(self) -> str:
@@ -398,9 +398,9 @@ class BaseQueue(Unpicklable, Generic[V]):
 
     def __len__(self) -> int:
         """Return how many jobs are waiting, delayed or running, according to this node's copy."""
-        node = self._core.node
-        node.await_copy()
-        queues = node.machine.coordination.queues
+        copy = self._core.copy
+        copy.await_copy()
+        queues = copy.machine.coordination.queues
         return queues.count(self._prefix) if self._prefix in queues.series else self.counts().waiting
 
     def __bool__(self) -> bool:
@@ -421,8 +421,8 @@ class BaseQueue(Unpicklable, Generic[V]):
             >>> jobs.counts()
             JobCounts(waiting=1, delayed=1, running=0, failed=0)
         """
-        self._core.node.await_copy()
-        return JobCounts(*counts_of(self._core.node, self._prefix))
+        self._core.copy.await_copy()
+        return JobCounts(*counts_of(self._core.copy, self._prefix))
 
     def scan(self, state: JobState | None = None, *, after: int = 0, limit: int | None = None) -> list[JobInfo[V]]:
         """Return jobs from this node's copy, sorted by number, without taking them.
@@ -448,10 +448,10 @@ class BaseQueue(Unpicklable, Generic[V]):
         after = number_of(after, "after", "the number of a job, or 0")
         if limit is not None:
             limit = number_of(limit, "limit", "a number of jobs, or None for all")
-        node, decode = self._core.node, self._core.codec.decode
-        node.await_copy()
+        copy, decode = self._core.copy, self._core.codec.decode
+        copy.await_copy()
         found = []
-        for job, item in jobs_of(node, self._prefix, state, after, limit):
+        for job, item in jobs_of(copy, self._prefix, state, after, limit):
             value = decode(key_of(self._prefix, job.number), item.value)
             found.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
         return found
@@ -486,7 +486,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         unique: str | None,
         timeout: float | None,
     ) -> None:
-        state = state_of(t, self._core.node, "put(value, t)", timeout)
+        state = state_of(t, self._core.copy, "put(value, t)", timeout)
         state.entries.append(self._putting(value, priority, delay, unique))
 
     def _change(
@@ -501,12 +501,12 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _take(self, waiter: Waiter, block: bool, timeout: float | None) -> Steps[Held]:
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
-        if self._prefix not in core.node.machine.coordination.queues.series:
+        if self._prefix not in core.copy.machine.coordination.queues.series:
             within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
             yield from adopting(waiter, self._prefix, True, within)
         held = yield from acquire(waiter, core, self._spec, seconds, wait)
         if held is None:
-            raise nothing_taken(core.node, self._prefix, seconds)
+            raise nothing_taken(core.copy, self._prefix, seconds)
         return held
 
     def __repr__(self) -> str:
@@ -577,7 +577,7 @@ class Queue(BaseQueue[V]):
         if t is not None:
             self._put_with(t, value, priority, delay, unique, timeout)
             return None
-        warn_if_in_body(self._core.node, "put")
+        warn_if_in_body(self._core.copy, "put")
         return self._core.run(self._put, value, priority, delay, unique, timeout)
 
     def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
@@ -671,9 +671,9 @@ class Queue(BaseQueue[V]):
 
 def all_counts(core: DictCore[Any, Any], timeout: float | None) -> dict[str, JobCounts]:
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
-    node, own = core.node, core.keyspace.full_prefix("")
-    node.await_copy(core.seconds(timeout))
-    indexes = node.machine.coordination.queues.indexes.copy()
+    copy, own = core.copy, core.keyspace.full_prefix("")
+    copy.await_copy(core.seconds(timeout))
+    indexes = copy.machine.coordination.queues.indexes.copy()
     return {
         prefix.removeprefix(own): JobCounts(*indexes[prefix].counts())
         for prefix in sorted(indexes)
@@ -697,10 +697,10 @@ def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[b
     return (False, answer) if seconds == 0 else (True, seconds)
 
 
-def nothing_taken(node: LocalNode, prefix: str, seconds: float | None) -> Exception:
+def nothing_taken(copy: DictCopy, prefix: str, seconds: float | None) -> Exception:
     """Return the error for a worker that got no job in time."""
-    if node.status().leader is not None or not seconds:
+    if copy.status().leader is not None or not seconds:
         return Empty()
     return NotCommitted(
-        f"no job of {prefix!r} was taken within {rounded(seconds)} s, since {why_unanswered(node, seconds)}"
+        f"no job of {prefix!r} was taken within {rounded(seconds)} s, since {why_unanswered(copy, seconds)}"
     )

@@ -17,6 +17,11 @@ from collections.abc import Callable
 from typing import Any, Generic, Self
 
 from replidict.api.core import DictCore, Unpicklable, V
+from replidict.copy.calls import Prepared, rounded, why_unanswered
+from replidict.copy.dict_copy import OF_PARENT
+from replidict.copy.leases import HeldLease
+from replidict.copy.proposals import Write, result_of
+from replidict.copy.waiting import Pending, Steps, Waiter, run
 from replidict.errors import (
     LeaseLost,
     NotCommitted,
@@ -26,16 +31,11 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
-from replidict.node.arguments import ttl_of
-from replidict.node.calls import Prepared, rounded, why_unanswered
-from replidict.node.leases import HeldLease
-from replidict.node.local_node import OF_PARENT
-from replidict.node.operations import PLAIN, Modifiers
-from replidict.node.proposals import Write, result_of
-from replidict.node.waiting import Pending, Steps, Waiter, run
-from replidict.threads import in_node_thread
+from replidict.operations.arguments import ttl_of
+from replidict.operations.operations import PLAIN, Modifiers
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import in_node_thread
 
 logger = Logger(__name__)
 
@@ -54,7 +54,7 @@ class _Keeper:
     thread."""
 
     def __init__(self, core: DictCore[Any, Any], name: str, ttl: float) -> None:
-        self._node, self._name, self._ttl = core.node, name, ttl
+        self._copy, self._name, self._ttl = core.copy, name, ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
         self._latest: Prepared | None = None
@@ -67,7 +67,7 @@ class _Keeper:
     @property
     def is_stored(self) -> bool:
         """Whether the key has been written with a lease that is still valid."""
-        return self._stored_with is not None and self._node.leases.remaining(self._stored_with) > 0
+        return self._stored_with is not None and self._copy.leases.remaining(self._stored_with) > 0
 
     def store(self, put: Prepared, update: _Update) -> None:
         """Make `put` the latest value, and finish `update` when it is stored or refused."""
@@ -78,11 +78,11 @@ class _Keeper:
             self._advance()
 
         def called() -> None:
-            if self._node.failure is not None:
-                update.error = self._node.failure
+            if self._copy.failure is not None:
+                update.error = self._copy.failure
                 update.finish()
 
-        self._node.call(accept, called)
+        self._copy.call(accept, called)
 
     def close(self, done: Callable[[], object]) -> None:
         """Stop keeping the key, and revoke its lease. `done` is called when the key is gone."""
@@ -90,18 +90,18 @@ class _Keeper:
         if (lease := self._lease) is None:
             done()
         else:
-            self._node.leases.revoke(lease, "the registration was closed", done)
+            self._copy.leases.revoke(lease, "the registration was closed", done)
         self._core = None
 
     def _advance_soon(self) -> None:
         """Have the node's thread call `_advance`. Any thread may call this."""
 
         def called() -> None:
-            if self._node.failure is not None:
-                self._finish(self._node.failure)
+            if self._copy.failure is not None:
+                self._finish(self._copy.failure)
 
         try:
-            self._node.call(self._advance, called)
+            self._copy.call(self._advance, called)
         except ReplidictError as error:
             self._finish(error)
 
@@ -115,7 +115,7 @@ class _Keeper:
                 return
             if lease is None or lease.why:
                 self._ask()
-            elif self._node.leases.remaining(lease) and (self._updates or self._stored_with is not lease):
+            elif self._copy.leases.remaining(lease) and (self._updates or self._stored_with is not lease):
                 self._write(self._latest, lease)
         except ReplidictError as error:
             self._finish(error)
@@ -131,7 +131,7 @@ class _Keeper:
             self._advance_soon()
 
         lease = None
-        lease, write = self._node.leases.ask(self._ttl, answered, {USER: lost})
+        lease, write = self._copy.leases.ask(self._ttl, answered, {USER: lost})
         lease.on_acknowledged = self._advance_soon
         self._lease = lease
         if self.closed:
@@ -145,7 +145,7 @@ class _Keeper:
             try:
                 result_of(write)
             except LeaseLost:
-                self._node.leases.expire(lease, "according to the log, it has ended")
+                self._copy.leases.expire(lease, "according to the log, it has ended")
             except OutcomeUnknown:
                 pass
             except ReplidictError as error:
@@ -160,7 +160,7 @@ class _Keeper:
         write = Write(Modifiers(lease=lease.id).on(put.operation), put.size, answered)
         self._writing = True
         try:
-            self._node.proposals.submit(write)
+            self._copy.proposals.submit(write)
         except ReplidictError:
             self._writing = False
             raise
@@ -168,7 +168,7 @@ class _Keeper:
     def _refused(self, error: ReplidictError, served: int) -> None:
         """Handle a write that was refused (rule 3). It was made for the first `served` callers."""
         has_newer_value = len(self._updates) > served
-        if not served and self._node.failure is None:
+        if not served and self._copy.failure is None:
             logger.warning("the registration of %s can't be written again yet: %s", self._name, error)
         elif not has_newer_value:
             self._latest = self._stored
@@ -191,7 +191,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
     _instead = "call register() there"
 
     def __init__(self, core: DictCore[Any, V], key: object, ttl: float) -> None:
-        self._node, self._timeout, self._operations = core.node, core.timeout, core.operations
+        self._copy, self._timeout, self._operations = core.copy, core.timeout, core.operations
         self._key, self._process = key, os.getpid()
         self._keeper = _Keeper(core, brief(key), ttl_of(ttl))
 
@@ -206,7 +206,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
             if not (yield from self._store(waiter, value)):
                 raise OutcomeUnknown(
                     f"{brief(self._key)} was not registered within {rounded(self._timeout)} s, because "
-                    f"{why_unanswered(self._node, self._timeout)}. If the key still gets written, it is deleted again"
+                    f"{why_unanswered(self._copy, self._timeout)}. If the key still gets written, it is deleted again"
                 )
         except BaseException:
             self._keeper.close(waiter.wake)
@@ -218,7 +218,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
         if not (yield from self._store(waiter, value)):
             raise OutcomeUnknown(
                 f"the new value of {brief(self._key)} was not stored within {rounded(self._timeout)} s, because "
-                f"{why_unanswered(self._node, self._timeout)}. The registration will write it as soon as it can"
+                f"{why_unanswered(self._copy, self._timeout)}. The registration will write it as soon as it can"
             )
 
     def _store(self, waiter: Waiter, value: V) -> Steps[bool]:
@@ -274,7 +274,7 @@ class Registration(BaseRegistration[V]):
             ...     d["instances/web-3"]
             {'port': 8001}
         """
-        run(self._node, self._update, value)
+        run(self._copy, self._update, value)
 
     def close(self) -> None:
         """End the registration, and delete its key. Does nothing if it has already ended.
@@ -287,7 +287,7 @@ class Registration(BaseRegistration[V]):
             >>> "instances/web-3" in d
             False
         """
-        run(self._node, self._close)
+        run(self._copy, self._close)
 
     def __enter__(self) -> Self:
         return self

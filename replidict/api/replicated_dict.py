@@ -3,42 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import (
-    Callable,
-    Hashable,
-    Iterable,
-    Iterator,
-    Mapping,
-    MutableMapping,
-    Reversible,
-)
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping, Reversible
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import asdict
 from decimal import Decimal
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Generic,
-    Literal,
-    NoReturn,
-    Self,
-    TypeVar,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, Self, TypeVar, overload
 
 from typing_extensions import override
 
 from replidict.api.core import ABSENT, D, DictCore, K, T, V, warn_of_attribute
 from replidict.api.leadership import Leadership
 from replidict.api.leases import BaseLease, Lease, request_lease
-from replidict.api.locks import (
-    Held,
-    Lock,
-    Semaphore,
-    lock_spec,
-    permit_spec,
-)
+from replidict.api.locks import Held, Lock, Semaphore, lock_spec, permit_spec
 from replidict.api.queues import JobCounts, Queue, all_counts
 from replidict.api.registrations import Registration
 from replidict.api.streams import Stream
@@ -47,16 +24,12 @@ from replidict.api.transaction import Transaction, check_page, conflict
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
-from replidict.errors import (
-    ReadTimeout,
-    ReplidictError,
-    TransactionConflict,
-    brief,
-    raise_copy,
-)
+from replidict.copy.key_ranges import with_deadline, with_deadlines
+from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
+from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
-from replidict.node.arguments import (
+from replidict.operations.arguments import (
     HAND_OVER,
     addresses_of,
     check_has_run,
@@ -76,20 +49,18 @@ from replidict.node.arguments import (
     warn_of_address,
     warn_of_options,
 )
-from replidict.node.backups import Backup
-from replidict.node.key_ranges import with_deadline, with_deadlines
-from replidict.node.keyspace import warn_of_pattern
-from replidict.node.operations import ANY_REVISION, PLAIN
-from replidict.node.waiting import Arguments, Returned, ThreadWaiter, Waiter
+from replidict.operations.keyspace import warn_of_pattern
+from replidict.operations.operations import ANY_REVISION, PLAIN
 from replidict.options import NO_NETWORK, Options
-from replidict.paths import expand_home
-from replidict.protocol.attach_messages import NodeSettings
+from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
+from replidict.remote.connected_runner import ConnectedRunner
+from replidict.runtime.paths import expand_home
 from replidict.security import TLS, Strings, member_of
-from replidict.server.connected_host import ConnectedHost
-from replidict.server.node_process import locked, opener, taken_over
-from replidict.server.shared_node import SharedNode
+from replidict.server.opening import locked, opener, taken_over
+from replidict.sharing.attached_runner import AttachedRunner
 from replidict.status import LockInfo, Member, Status
+from replidict.storage.backup import Backup
 from replidict.storage.directory import absolute
 from replidict.storage.snapshot import restore
 
@@ -217,8 +188,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             voter_count=voter_count_of(voter_count, listed is not None),
         )
         open_node = opener(settings, codec, source)
-        host = SharedNode(path, settings, codec, options, seconds, source) if share else open_node(self._locked(path))
-        self._use(DictCore.owning(host, codec, options, seconds))
+        runner = (
+            AttachedRunner(path, settings, codec, options, seconds, source) if share else open_node(self._locked(path))
+        )
+        self._use(DictCore.owning(runner, codec, options, seconds))
 
     @classmethod
     def attach(
@@ -257,7 +230,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         check_kinds(options, codec, None, True)
         seconds = seconds_of(timeout, "timeout")
         d = cls.__new__(cls)
-        d._use(DictCore.owning(SharedNode(path, None, codec, options, seconds), codec, options, seconds))
+        d._use(DictCore.owning(AttachedRunner(path, None, codec, options, seconds), codec, options, seconds))
         return d
 
     @classmethod
@@ -312,13 +285,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_kinds(options, codec, tls, False)
         seconds, members = seconds_of(timeout, "timeout"), addresses_of(addresses)
-        host = ConnectedHost(members, credentials_of(members, tls, secret, insecure), codec, options, seconds)
+        runner = ConnectedRunner(members, credentials_of(members, tls, secret, insecure), codec, options, seconds)
         d = cls.__new__(cls)
-        d._use(DictCore.owning(host, codec, options, seconds))
+        d._use(DictCore.owning(runner, codec, options, seconds))
         return d
 
     def _use(self, core: DictCore[K, V]) -> None:
-        self._core, self._host = core, core.host
+        self._core, self._runner = core, core.runner
         # Plain reads are so fast that each attribute lookup counts.
         self._machine, self._decode, self._decode_quickly = (
             core.keyspace.map,
@@ -495,7 +468,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         self._catch_up(linearizable, None, timeout)
         item, deadline = self._with_deadline(key)
-        return None if item is None else versioned_of(self._decode(key, item.value), item, deadline, self._core.node)
+        return None if item is None else versioned_of(self._decode(key, item.value), item, deadline, self._core.copy)
 
     def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
@@ -596,11 +569,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         warn_of_pattern(keyspace, ..., prefix)
         if not versioned:
             return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
-        node = self._core.node
+        copy = self._core.copy
         page = with_deadlines(
-            node.machine, self._machine.find, lambda: keyspace.pairs(prefix, after, limit, reverse)[1]
+            copy.machine, self._machine.find, lambda: keyspace.pairs(prefix, after, limit, reverse)[1]
         )
-        return [(key, versioned_of(decode(key, item.value), item, deadline, node)) for key, item, deadline in page]
+        return [(key, versioned_of(decode(key, item.value), item, deadline, copy)) for key, item, deadline in page]
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -692,7 +665,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         core, modifiers, seconds = self._core, PLAIN, self._core.timeout
         if not (ttl is None and lease is None and fence is None and timeout is None):  # most calls skip this
             modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core)), core.seconds(timeout)
-        waiter = ThreadWaiter(core.node)
+        waiter = ThreadWaiter(core.copy)
         return waiter.run(waiter.write(core.operations.put(key, value, modifiers), seconds))  # type: ignore[return-value]
 
     def submit(
@@ -726,7 +699,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         core = self._core
         prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
-        return core.host.futures.submit(prepared.operation, prepared.size, core.timeout, core)
+        return core.runner.futures.submit(prepared.operation, prepared.size, core.timeout, core)
 
     def add(
         self,
@@ -1313,7 +1286,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             (40, 10)
         """
         core = self._core
-        waiter, token = ThreadWaiter(core.node), fence_of(fence, core)
+        waiter, token = ThreadWaiter(core.copy), fence_of(fence, core)
         check_plain(function, "transact", "use `await d.aio.transact(...)`")
         core.await_loaded()
         with Attempts(waiter, core.seconds(timeout), attempts) as tries:
@@ -1580,11 +1553,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         item, deadline = self._with_deadline(key)
         if item is None:
             raise KeyError(key)
-        return None if deadline is None else seconds_until(deadline, self._core.node)
+        return None if deadline is None else seconds_until(deadline, self._core.copy)
 
     def _with_deadline(self, key: object) -> tuple[Item | None, int | None]:
         self._core.await_loaded()
-        return with_deadline(self._core.node.machine, self._machine.find, key)
+        return with_deadline(self._core.copy.machine, self._machine.find, key)
 
     def lease(self, ttl: float = 10.0) -> Lease:
         """Request a lease. The node's own thread renews it until it is revoked or this process ends.
@@ -1701,7 +1674,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     [(each.name, each.info) for each in d.locks()]
             [('report', 'nightly')]
         """
-        return self._core.node.lock_infos()
+        return self._core.copy.lock_infos()
 
     def break_lock(self, name: str, *, token: int) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
@@ -1764,8 +1737,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_plain(work, "run_as_leader", "use `d.aio.run_as_leader(...)`")
         check_takes(work, "run_as_leader", "held")
-        if self._core.node.failure is not None:
-            raise_copy(self._core.node.failure)
+        if self._core.copy.failure is not None:
+            raise_copy(self._core.copy.failure)
         spec = lock_spec(name, ttl, False, info)
         self._core.await_loaded()
         return Leadership(self._core, spec, work)
@@ -1784,7 +1757,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.leader("scheduler") is None
             True
         """
-        return next(iter(self._core.node.lock_infos(text_of(name, "name", 1))), None)
+        return next(iter(self._core.copy.lock_infos(text_of(name, "name", 1))), None)
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
@@ -1837,10 +1810,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         Each atomic change increments the revision by one, however many keys it affects. After a `restore` or a
         `replidict recover`, the revision jumps to a number far above all earlier ones.
         """
-        node = self._core.node
-        if not node.is_readable:
-            node.await_copy()
-        return node.machine.shown_revision
+        copy = self._core.copy
+        if not copy.is_readable:
+            copy.await_copy()
+        return copy.machine.shown_revision
 
     def status(self) -> Status:
         """Return the state of this node, and what it knows about its cluster.
@@ -1852,7 +1825,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.status().role, d.status().keys
             ('leader', 1)
         """
-        return self._host.status()
+        return self._runner.status()
 
     def on_stop(self, callback: Callable[[ReplidictError], object]) -> None:
         """Register a function to be called once if this node stops because of an error.
@@ -1874,7 +1847,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         check_plain(callback, "on_stop", HAND_OVER)
         check_takes(callback, "on_stop", "error")
-        self._host.stop_callbacks.add(callback)
+        self._runner.stop_callbacks.add(callback)
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 
@@ -1891,7 +1864,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> [member.address for member in d.members()]
             ['local']
         """
-        return self._host.cluster.members()
+        return self._runner.cluster.members()
 
     def add_peer(self, address: str, *, voter: bool = True, timeout: float | None = None) -> None:
         """Add a member, or promote a learner to a voter (Raft thesis, 4.2.1). Works on any node.
@@ -1914,7 +1887,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ValueError: An argument is invalid.
             ClosedError, StorageError: The node has stopped.
         """
-        self._host.cluster.change(AddMember(member_of(address), voter), self._core.seconds(timeout))
+        self._runner.cluster.change(AddMember(member_of(address), voter), self._core.seconds(timeout))
 
     def remove_peer(self, address: str, *, force: bool = False, timeout: float | None = None) -> None:
         """Remove a member, which may be this node (Raft thesis, 4.1). Works on any node.
@@ -1948,7 +1921,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ['127.0.0.1:7001', '127.0.0.1:7002']
             ['127.0.0.1:7001']
         """
-        self._host.cluster.change(RemoveMember(member_of(address), force), self._core.seconds(timeout))
+        self._runner.cluster.change(RemoveMember(member_of(address), force), self._core.seconds(timeout))
 
     def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> None:
         """Transfer leadership to another voter (Raft thesis, 3.10). Works on any node.
@@ -1970,7 +1943,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     second.status().role
             'leader'
         """
-        self._host.cluster.hand_over(None if to is None else member_of(to), self._core.seconds(timeout))
+        self._runner.cluster.hand_over(None if to is None else member_of(to), self._core.seconds(timeout))
 
     # -- backups ----------------------------------------------------------------------------------------------------
 
@@ -2001,9 +1974,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ...     restored["a"]
             1
         """
-        if (failure := self._core.node.failure) is not None:
+        if (failure := self._core.copy.failure) is not None:
             raise_copy(failure)
-        return self._host.backups.make(path)
+        return self._runner.backups.make(path)
 
     @staticmethod
     def restore(backup: str | os.PathLike[str], path: str | os.PathLike[str], *, address: str | None = None) -> None:
@@ -2041,7 +2014,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             Traceback (most recent call last):
             replidict.errors.ClosedError: ...
         """
-        self._host.close()
+        self._runner.close()
 
     def __enter__(self) -> Self:
         return self
@@ -2054,18 +2027,18 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     @override
     def __repr__(self) -> str:
-        host = self._host
-        if not self._core.node.is_readable:
+        runner = self._runner
+        if not self._core.copy.is_readable:
             state = "not up to date yet"
-        elif self._core.node.failure is None:
+        elif self._core.copy.failure is None:
             items = self._machine.copy()
             state = f"{len(items)} keys: {contents(items.items(), self._decode)}"
         else:
             state = "closed"
         under = f" {self._core.keyspace.prefix!r} of" if self._core.keyspace.prefix else ""
-        where = f"{host.address} in {str(host.path)!r}"
-        if isinstance(host, ConnectedHost):
-            where = f"connected to {host.address}"
+        where = f"{runner.address} in {str(runner.path)!r}"
+        if isinstance(runner, ConnectedRunner):
+            where = f"connected to {runner.address}"
         return f"<{type(self).__name__}{under} {where}, {state}>"
 
 

@@ -8,14 +8,14 @@ from typing import Any, Generic, NamedTuple, overload
 from replidict.api.core import DictCore, HasCore, Unpicklable, V
 from replidict.api.transaction import Transaction, state_of, warn_if_in_body
 from replidict.api.watch import BlockingIterator, Reader
+from replidict.copy.calls import Prepared
+from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.copy.watch_history import Interest
 from replidict.errors import HistoryLost, brief
 from replidict.machine import commands as cmd
 from replidict.machine.queues import key_of
-from replidict.node.arguments import number_of, text_of
-from replidict.node.calls import Prepared
-from replidict.node.queues import adopting, destroy, entries_of, last_of
-from replidict.node.waiting import Steps, ThreadWaiter, Waiter
-from replidict.node.watch_history import Interest
+from replidict.operations.arguments import number_of, text_of
+from replidict.operations.queues import adopting, destroy, entries_of, last_of
 
 
 class Entry(NamedTuple, Generic[V]):
@@ -55,10 +55,10 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         core.await_loaded()
         super().__init__(core, wake)
         self.prefix = prefix
-        self._series = self._node.machine.coordination.queues.series.get(prefix)  # as last seen (rule 3)
-        self.position = last_of(self._node, prefix) if after is None else after or self._oldest() - 1
+        self._series = self._copy.machine.coordination.queues.series.get(prefix)  # as last seen (rule 3)
+        self.position = last_of(self._copy, prefix) if after is None else after or self._oldest() - 1
         if after:
-            self._check_if_ahead(after, lambda: last_of(self._node, prefix))
+            self._check_if_ahead(after, lambda: last_of(self._copy, prefix))
         self._begun = not after
         """Whether gaps in the numbering are ignored. A follower that resumes right at a gap gets `HistoryLost` instead,
         because the missing entries may have been lost in a restore."""
@@ -67,12 +67,12 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _oldest(self, after: int = 0) -> int:
         """Return the lowest entry number greater than `after`. If there is no such entry, return the number that the
         next entry will get."""
-        found = entries_of(self._node, self.prefix, after, 1)
-        return found[0][0] if found else last_of(self._node, self.prefix) + 1
+        found = entries_of(self._copy, self.prefix, after, 1)
+        return found[0][0] if found else last_of(self._copy, self.prefix) + 1
 
     def _take(self) -> Entry[V] | None:
         if self._reached is not None:
-            last = last_of(self._node, self.prefix)
+            last = last_of(self._copy, self.prefix)
             raise HistoryLost(
                 f"the stream {self.prefix!r} had never had an entry {self.position} when this follower began, and was "
                 f"only at {self._reached}: continue with the number of an entry that was read from it, or with "
@@ -90,7 +90,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         """Make sure that `wake` is called when the next entry is appended."""
         while True:
             try:
-                self.cursor.restart(self._node.history.newest)
+                self.cursor.restart(self._copy.history.newest)
                 # The history may already contain changes after `newest`. The cursor is armed once it has read them all.
                 while (found := self.cursor.read()) is not None:
                     self.cursor.passed(found)
@@ -100,7 +100,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
-        seen, series = self._series, self._node.machine.coordination.queues.series.get(self.prefix)
+        seen, series = self._series, self._copy.machine.coordination.queues.series.get(self.prefix)
         if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
             self._series = series
             return
@@ -108,17 +108,17 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
             f"the stream {self.prefix!r} was destroyed, and its numbers start at 1 again: continue with "
             "follow(after=0)",
             self._oldest(),
-            last_of(self._node, self.prefix),
+            last_of(self._copy, self.prefix),
         )
 
     def _next(self) -> Entry[V] | None:
         number = self.position + 1
         key = key_of(self.prefix, number)
-        item = self._node.machine.find(key)
+        item = self._copy.machine.find(key)
         self._check_not_destroyed()
         if item is None:
-            last = last_of(self._node, self.prefix)  # slow if the entries were imported and are not a stream yet
-            item = self._node.machine.find(key)  # rule 1
+            last = last_of(self._copy, self.prefix)  # slow if the entries were imported and are not a stream yet
+            item = self._copy.machine.find(key)  # rule 1
             if item is None:
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
@@ -130,7 +130,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         Returns None if the entry has not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
-        series = self._node.machine.coordination.queues.series.get(self.prefix)
+        series = self._copy.machine.coordination.queues.series.get(self.prefix)
         oldest = self._oldest(self.position)
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
         if self._begun and skipped_to is not None:
@@ -162,14 +162,14 @@ class BaseStream(Unpicklable, Generic[V]):
     @property
     def last(self) -> int:
         """The number of the newest entry in this node's copy, or 0 if nothing has been appended yet."""
-        self._core.node.await_copy()
-        return last_of(self._core.node, self._prefix)
+        self._core.copy.await_copy()
+        return last_of(self._core.copy, self._prefix)
 
     def __len__(self) -> int:
         """Return the number of entries in this node's copy of the stream."""
-        node = self._core.node
-        node.await_copy()
-        return len(entries_of(node, self._prefix))
+        copy = self._core.copy
+        copy.await_copy()
+        return len(entries_of(copy, self._prefix))
 
     def __bool__(self) -> bool:
         """A stream is always true, even if it is empty."""
@@ -200,9 +200,9 @@ class BaseStream(Unpicklable, Generic[V]):
         """
         if limit is not None:
             limit = number_of(limit, "limit", "a number of entries, or None for all")
-        node, decode = self._core.node, self._core.codec.decode
-        node.await_copy()
-        found = entries_of(node, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
+        copy, decode = self._core.copy, self._core.codec.decode
+        copy.await_copy()
+        found = entries_of(copy, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
         return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
     def _append(self, waiter: Waiter, value: V, timeout: float | None) -> Steps[int]:
@@ -214,7 +214,7 @@ class BaseStream(Unpicklable, Generic[V]):
         return number
 
     def _append_with(self, t: Transaction[Any, Any], value: V, timeout: float | None) -> None:
-        state = state_of(t, self._core.node, "append(value, t)", timeout)
+        state = state_of(t, self._core.copy, "append(value, t)", timeout)
         state.entries.append(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep))
 
     def _destroy(self, waiter: Waiter, timeout: float | None) -> Steps[None]:
@@ -262,7 +262,7 @@ class Stream(BaseStream[V]):
         if t is not None:
             self._append_with(t, value, timeout)
             return None
-        warn_if_in_body(self._core.node, "append")
+        warn_if_in_body(self._core.copy, "append")
         return self._core.run(self._append, value, timeout)
 
     def destroy(self, *, timeout: float | None = None) -> None:
@@ -343,8 +343,8 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
     def __init__(self, d: HasCore[V], prefix: str, after: int | None) -> None:
         """See `Stream.follow`."""
         core = d._core
-        super().__init__(core, ThreadWaiter(core.node))
-        self._node.await_copy()
+        super().__init__(core, ThreadWaiter(core.copy))
+        self._copy.await_copy()
         self._reader = EntryReader(core, prefix, after, self._waiter.wake)
 
     def next(self, timeout: float | None = None) -> Entry[V] | None:

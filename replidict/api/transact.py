@@ -26,14 +26,14 @@ from typing import Any, Self
 from replidict.api.core import DictCore
 from replidict.api.locks import Held, acquire, withdraw
 from replidict.api.transaction import Transaction, TransactionState, conflict, running_body
+from replidict.copy.calls import NOTHING, Prepared, rounded
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.locks import LockSpec
+from replidict.copy.waiting import Steps, Waiter, on_write
 from replidict.errors import brief
 from replidict.machine import commands as cmd
 from replidict.machine.locks import EXCLUSIVE
-from replidict.node.calls import NOTHING, Prepared, rounded
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import LockSpec
-from replidict.node.read_set import Changed
-from replidict.node.waiting import Steps, Waiter, on_write
+from replidict.operations.read_set import Changed
 
 FIRST_PAUSE = 0.001
 """The maximum random backoff before the first retry, in seconds. It doubles with each retry, up to `LONGEST_PAUSE`."""
@@ -64,7 +64,7 @@ class Body:
     stale data, the error is suppressed and kept in `error`."""
 
     def __init__(self, core: DictCore[Any, Any]) -> None:
-        self.state = TransactionState(core.node, core.keyspace, core.codec)
+        self.state = TransactionState(core.copy, core.keyspace, core.codec)
         self.transaction: Transaction[Any, Any] = Transaction(self.state, core.keyspace, core.codec)
         self._reads = self.state.reads
         self.error: BaseException | None = None
@@ -82,11 +82,11 @@ class Body:
         on_write.set(self._notice_write)
         return self
 
-    def _notice_write(self, node: LocalNode, prepared: Prepared) -> None:
+    def _notice_write(self, copy: DictCopy, prepared: Prepared) -> None:
         """Remember if the body changes keys directly. Locks change none, and `put` and `append` warn by themselves."""
         operation = prepared.operation
         changes_keys = operation.named_keys() or isinstance(operation, cmd.Clear | cmd.DeletePrefix)
-        if changes_keys and node is self.state.node and prepared is not NOTHING:
+        if changes_keys and copy is self.state.copy and prepared is not NOTHING:
             self._bypassed = True
 
     def may_be_stale(self) -> bool:
@@ -169,8 +169,8 @@ class Attempts:
         if most is not None and (isinstance(most, bool) or not isinstance(most, int) or most < 1):
             raise ValueError(f"attempts={brief(most)}: must be a positive number of calls, or None")
         self._seconds, self._most = seconds, most
-        self._node = node = waiter.node
-        self._clock, self._rng = node.clock, node.engine.rng
+        self._copy = copy = waiter.copy
+        self._clock, self._rng = copy.clock, copy.consensus.rng
         self._deadline = self._clock() + seconds
         self._runs = 1
         self._conflict: Sequence[Hashable] = ()  # the keys of the previous attempt's conflict
@@ -235,7 +235,7 @@ class Attempts:
 
     def _take(self, name: str, until: float) -> Steps[bool]:
         """Wait for a lock, with `until` as the deadline. Returns whether it is now this transaction's turn."""
-        line = self._lines.setdefault(name, self._node.locks.lines.setdefault(name, Line()))
+        line = self._lines.setdefault(name, self._copy.locks.lines.setdefault(name, Line()))
         if self not in line.waiting:
             line.waiting.append(self)
         while (first := line.waiting[0]) is not self:
@@ -259,7 +259,7 @@ class Attempts:
     def _locked(self, keys: Iterable[Hashable]) -> list[Hashable] | None:
         """Return the keys whose locks are held by other transactions, according to this node's copy. The list is empty
         if only the lock `WHOLE` is held. Returns None if none of these locks is held."""
-        locks = self._node.machine.coordination.locks.by_name
+        locks = self._copy.machine.coordination.locks.by_name
         if not locks:
             return None
         found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]
@@ -275,5 +275,5 @@ class Attempts:
             if line.waiting:
                 line.waiting[0].waiter.wake()
             else:
-                self._node.locks.lines.pop(name, None)
+                self._copy.locks.lines.pop(name, None)
                 line.release()

@@ -25,27 +25,20 @@ from replidict.api.core import ABSENT, D, HasCore, K, T, Unpicklable, V
 from replidict.api.leases import BaseLease
 from replidict.api.views import Items, Keys, Values, Versioned, versioned_of
 from replidict.api.write_options import modifiers_of
+from replidict.copy.calls import Prepared
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.waiting import Steps, Waiter
 from replidict.errors import EncodingError, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.transactions import conflicts
-from replidict.node.arguments import (
-    at_key,
-    check_no_pairs,
-    keys_of,
-    pairs_of,
-    ttl_of,
-    warn_of_options,
-)
-from replidict.node.calls import Prepared
-from replidict.node.keyspace import Keyspace
-from replidict.node.local_node import LocalNode
-from replidict.node.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
-from replidict.node.queues import adopting
-from replidict.node.read_set import ReadSet
-from replidict.node.value_codec import ValueCodec
-from replidict.node.waiting import Steps, Waiter
+from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
+from replidict.operations.queues import adopting
+from replidict.operations.read_set import ReadSet
+from replidict.operations.value_codec import ValueCodec
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -242,9 +235,9 @@ class TransactionState:
     """What one run of a transaction's body has read and written, and whether it has ended. All views of the transaction
     share it, so it works with full keys and without a type."""
 
-    def __init__(self, node: LocalNode, keyspace: Keyspace, codec: ValueCodec) -> None:
+    def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec) -> None:
         """Raises the error that stopped the node, if it has stopped."""
-        self.node, self.keyspace = node, keyspace.whole
+        self.copy, self.keyspace = copy, keyspace.whole
         self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Any)
         self.reads, self.writes = ReadSet(self.keyspace), OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
@@ -257,8 +250,8 @@ class TransactionState:
         """Whether `clear` was called. If it found the dict empty, the commit checks that the dict is still empty."""
         self.over = False
         self.revision: int | None = None
-        if node.failure is not None:
-            raise_copy(node.failure)
+        if copy.failure is not None:
+            raise_copy(copy.failure)
 
     @property
     def has_writes(self) -> bool:
@@ -372,7 +365,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         """
         self._state.check_open()
         if isinstance(prefix, Reversible) and (core := getattr(prefix, "_core", None)) is not None:
-            if core.node is not self._state.node:
+            if core.copy is not self._state.copy:
                 raise ReplidictError("the transaction and the sub-dict belong to different dicts: nothing was done")
             keyspace, codec = core.keyspace, core.codec
         else:
@@ -455,7 +448,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         item = self._reads.find(full_key)
         assert item is not None  # all reads see the same state
         deadline = self._reads.deadline(full_key, item)
-        return versioned_of(self._codec.decode(key, item.value), item, deadline, self._state.node)
+        return versioned_of(self._codec.decode(key, item.value), item, deadline, self._state.copy)
 
     @override
     def __contains__(self, key: object) -> bool:
@@ -746,7 +739,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return total if self._codec.converter is None else self[key]
 
 
-def state_of(t: object, node: LocalNode, call: str, timeout: float | None = None) -> TransactionState:
+def state_of(t: object, copy: DictCopy, call: str, timeout: float | None = None) -> TransactionState:
     """Check the transaction that was passed to a job, queue or stream of this node, and return its state. `call` shows
     how the method is called."""
     if not isinstance(t, Transaction):
@@ -755,7 +748,7 @@ def state_of(t: object, node: LocalNode, call: str, timeout: float | None = None
         raise ValueError(f"timeout={brief(timeout)}: {call} does not wait, so give the timeout to the transaction")
     state = t._state
     state.check_open()
-    if state.node is not node:
+    if state.copy is not copy:
         raise ReplidictError(f"{call} was given a transaction of another dict: nothing was done")
     return state
 
@@ -764,10 +757,10 @@ running_body: ContextVar[TransactionState | None] = ContextVar("replidict.runnin
 """The transaction whose body this thread or task is running. A task inherits it, so it may have ended."""
 
 
-def warn_if_in_body(node: LocalNode, method: str) -> None:
+def warn_if_in_body(copy: DictCopy, method: str) -> None:
     """Warn the caller of `put` or `append` if it is in the body of a transaction, but has not passed it."""
     state = running_body.get()
-    if state is not None and not state.over and state.node is node:
+    if state is not None and not state.over and state.copy is copy:
         warnings.warn(
             f"{method}() in the body of a transaction takes effect at once, even if the transaction fails, and again "
             f"each time the body runs. To make it part of the transaction t, write {method}(value, t), without await",

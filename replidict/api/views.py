@@ -8,9 +8,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from typing_extensions import override
 
+from replidict.copy.dict_copy import DictCopy
 from replidict.errors import DecodingError, brief
 from replidict.machine.outcomes import Item
-from replidict.node.local_node import LocalNode
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -46,16 +46,16 @@ class Versioned(_Versioned[V]):
         return f"{type(self).__name__}(value={self.value!r}, revision={self.revision}{ttl})"
 
 
-def seconds_until(deadline: int, node: LocalNode) -> float:
+def seconds_until(deadline: int, copy: DictCopy) -> float:
     """Return the seconds until a time on the cluster's clock, or 0 if it has passed."""
-    return max((deadline - node.cluster_clock.now()) / 1000, 0.0)
+    return max((deadline - copy.cluster_clock.now()) / 1000, 0.0)
 
 
-def versioned_of(value: V, item: Item, deadline: int | None, node: LocalNode) -> Versioned[V]:
+def versioned_of(value: V, item: Item, deadline: int | None, copy: DictCopy) -> Versioned[V]:
     """Return the `Versioned` for an item and its decoded value. `deadline` is None if the key is permanent."""
     found = Versioned(value, item.revision)
     if deadline is not None:
-        found.ttl = seconds_until(deadline, node)
+        found.ttl = seconds_until(deadline, copy)
     return found
 
 

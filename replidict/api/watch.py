@@ -9,15 +9,15 @@ from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Self, Typ
 from typing_extensions import override
 
 from replidict.api.core import DictCore, K, Unpicklable, V
+from replidict.copy.reads import confirm
+from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
+from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, raise_copy, waits_for_itself
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Item, KeyChange
-from replidict.node.arguments import number_of, seconds_of
-from replidict.node.keyspace import Keyspace
-from replidict.node.reads import confirm
-from replidict.node.waiting import Steps, ThreadWaiter, Waiter
-from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.threads import Call, in_node_thread
+from replidict.operations.arguments import number_of, seconds_of
+from replidict.operations.keyspace import Keyspace
+from replidict.runtime.threads import Call, in_node_thread
 
 # -- watched changes --------------------------------------------------------------------------------------------------
 #
@@ -93,9 +93,9 @@ class Reader(Generic[Given]):
 
         Raises the error that stopped the node, if it has stopped.
         """
-        self._node, self._decode, self._wake = core.node, core.codec.decode, wake
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        self._copy, self._decode, self._wake = core.copy, core.codec.decode, wake
+        if self._copy.failure is not None:
+            raise_copy(self._copy.failure)
         self._reached: int | None = None
         """If the reader was asked to resume from a position that the cluster had not reached, this is the position
         that it had reached. Otherwise None."""
@@ -111,11 +111,11 @@ class Reader(Generic[Given]):
             self._wake()
 
         if after > newest():
-            confirm(self._node.reads, lambda: after > newest(), ahead)
+            confirm(self._copy.reads, lambda: after > newest(), ahead)
 
     def _begin(self, interest: Interest) -> None:
         """Start at the next change."""
-        history = self._node.history
+        history = self._copy.history
         while True:
             try:
                 self.cursor = Cursor(history, interest, self._wake, history.newest)
@@ -136,8 +136,8 @@ class Reader(Generic[Given]):
             )
         if self.cursor.closed:
             raise ClosedError(f"this {self.kind} is closed: to continue, open another one with after={self.position}")
-        if self._node.failure is not None:
-            raise_copy(self._node.failure)
+        if self._copy.failure is not None:
+            raise_copy(self._copy.failure)
         return self._take()
 
     def _take(self) -> Given | None:
@@ -183,9 +183,9 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
         if after is not None:
-            self._check_if_ahead(after, lambda: self._node.machine.revision)
+            self._check_if_ahead(after, lambda: self._copy.machine.revision)
             try:
-                self.cursor = Cursor(self._node.history, interest, wake, after)
+                self.cursor = Cursor(self._copy.history, interest, wake, after)
                 return
             except HistoryLost:
                 if not resync:
@@ -204,7 +204,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         if self._state is None and not self.wants_state:
             try:
                 if self._reached is not None:
-                    raise from_elsewhere(self.cursor.revision, self._reached, self._node.history)
+                    raise from_elsewhere(self.cursor.revision, self._reached, self._copy.history)
                 found = self.cursor.read()
             except HistoryLost:
                 if not self._resync:
@@ -226,7 +226,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             raise waits_for_itself(ReplidictError, "no snapshot was taken")
         looking = self._looking or self.request_snapshot()  # a cancelled call may have left one pending
         # Once the copy is readable, the node's thread answers promptly, so ignore the timeout.
-        if not looking.done() and not (yield None if self._node.is_readable else seconds):
+        if not looking.done() and not (yield None if self._copy.is_readable else seconds):
             return False
         if looking.done():
             self._looking = None
@@ -235,7 +235,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
 
     def request_snapshot(self) -> Call[None]:
         """Have the node's thread call `look` as soon as the copy can be read."""
-        self._looking = self._node.call(self.look, self._wake, reads=True)
+        self._looking = self._copy.call(self.look, self._wake, reads=True)
         return self._looking
 
     def look(self) -> None:
@@ -243,7 +243,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         between two steps (rule 2)."""
         if not self.wants_state:
             return
-        machine, wanted = self._node.machine, self._interest.key
+        machine, wanted = self._copy.machine, self._interest.key
         if wanted is None:
             found: _State = machine.pairs()
         else:
@@ -294,7 +294,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
 # `Watch`: an iterator that returns each change to a dict once and in order, like a watch in etcd.
 #
 # A node keeps only the most recent changes in memory, so a reader that is too slow gets `HistoryLost`: see
-# `node.watch_history`.
+# `copy.watch_history`.
 #
 # Rules:
 #
@@ -309,13 +309,13 @@ class BaseIterator(Unpicklable, Generic[Given]):
     _reader: Reader[Given]
 
     def __init__(self, core: DictCore[Any, Any], waiter: Waiter) -> None:
-        self._node, self._waiter = core.node, waiter
+        self._copy, self._waiter = core.copy, waiter
         self._core: object = core
         """Keeps the dict open until `close` is called."""
 
     def _read(self, timeout: float | None) -> Steps[Given | None]:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
-        clock = self._node.clock
+        clock = self._copy.clock
         deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
         timed_out = False
         while (found := self._reader.take()) is None and not timed_out:
@@ -365,7 +365,7 @@ class BlockingIterator(BaseIterator[Given]):
         described = repr(self)
         reader.cursor.close()
         try:
-            if self._node.failure is None:
+            if self._copy.failure is None:
                 warnings.warn(f"{described} was not closed: use `with`, or call close()", ResourceWarning, 2, self)
         finally:
             # `warnings.catch_warnings(record=True)` stores the warning with a reference to this object. That
@@ -416,11 +416,11 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
         self, core: DictCore[K, V], key: Any, prefix: str | None, after: int | None, snapshot: bool, resync: bool
     ) -> None:
         """See `ReplicatedDict.watch`."""
-        super().__init__(core, ThreadWaiter(core.node))
+        super().__init__(core, ThreadWaiter(core.copy))
         self._reader = ChangeReader(core, key, prefix, after, snapshot, resync, self._waiter.wake)
         try:
             while self._reader.wants_state:
-                core.node.await_copy()
+                core.copy.await_copy()
                 self._waiter.run(self._reader.wait(None))
         except BaseException:
             self._reader.cursor.close()

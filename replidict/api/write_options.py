@@ -7,10 +7,10 @@ from typing import Any
 from replidict.api.core import DictCore
 from replidict.api.leases import BaseLease
 from replidict.api.locks import Held
+from replidict.copy.leases import milliseconds
 from replidict.errors import brief
-from replidict.node.arguments import ttl_of
-from replidict.node.leases import milliseconds
-from replidict.node.operations import PLAIN, Modifiers
+from replidict.operations.arguments import ttl_of
+from replidict.operations.operations import PLAIN, Modifiers
 
 
 def modifiers_of(ttl: float | None, lease: BaseLease | None, fence: tuple[str, int] | None = None) -> Modifiers:
@@ -31,8 +31,8 @@ def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | 
         return None
     if not isinstance(fence, Held):
         raise ValueError(f"fence={brief(fence)}: must be a lock that is held: `with d.lock(...) as held`")
-    if (node := fence._node) is not core.node:
-        theirs, ours = node.status(), core.host.status()
+    if (copy := fence._copy) is not core.copy:
+        theirs, ours = copy.status(), core.runner.status()
         # All dicts without a network have the same cluster id.
         if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
             raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")

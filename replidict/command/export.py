@@ -18,15 +18,12 @@ from replidict.client import Client
 from replidict.command.formats.exports import BEGIN, END, line_of
 from replidict.command.literals import hint_at_prefix, utf8
 from replidict.command.options import asking
-from replidict.command.output import (
-    is_terminal,
-    progress,
-)
+from replidict.command.output import is_terminal, progress
 from replidict.machine import commands as cmd
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
-from replidict.threads import clock
+from replidict.runtime.threads import clock
 
 PIPE_TIMEOUT = 3.0
 """How long `write` may block on a full pipe, in seconds. Must be under ten seconds, because after that long a node

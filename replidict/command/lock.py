@@ -34,7 +34,7 @@ from replidict.command.options import Protection, Seconds, node_options, nodes_o
 from replidict.command.output import NO_ANSWER, Failure
 from replidict.errors import LockLost, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError
 from replidict.options import CLOCK_DRIFT
-from replidict.threads import clock
+from replidict.runtime.threads import clock
 
 if sys.platform == "win32":
     ProcessGroup = Any

@@ -18,11 +18,11 @@ from typing_extensions import override
 from replidict.client import Client, UnreachableError
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError
-from replidict.paths import expand_home
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
+from replidict.runtime.paths import expand_home
+from replidict.runtime.threads import clock
 from replidict.security import TLS, Security, byte_order_mark_in, is_loopback, member_of, security_for, split_address
-from replidict.threads import clock
 
 
 class _Path(click.Path):

@@ -16,7 +16,7 @@ from inspect import signature
 from typing import Any
 
 from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict
-from replidict.paths import expand_home
+from replidict.runtime.paths import expand_home
 
 _SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
 

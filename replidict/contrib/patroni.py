@@ -48,7 +48,7 @@ from replidict import (
 )
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
-from replidict.paths import expand_home
+from replidict.runtime.paths import expand_home
 
 logger = logging.getLogger(__name__)
 

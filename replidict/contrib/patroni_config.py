@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from replidict import TLS, Options, ReplicatedDict, StorageError
-from replidict.paths import expand_home
+from replidict.runtime.paths import expand_home
 
 SECTION: Final = "replidict"
 

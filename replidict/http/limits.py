@@ -10,7 +10,7 @@ from typing import TypeVar
 from starlette.requests import Request
 
 from replidict.http.problems import Problem
-from replidict.threads import Call, Workers, clock
+from replidict.runtime.threads import Call, Workers, clock
 
 # -- request bodies ---------------------------------------------------------------------------------------------------
 #

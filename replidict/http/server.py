@@ -3,286 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
-import re
 import signal
 import socket
-import struct
 import sys
 import threading
 from collections.abc import Mapping
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
-import h11
 import uvicorn
 from starlette.types import ASGIApp
 from typing_extensions import override
-from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from replidict.api.internals import let_attach, read_certificates
 from replidict.api.replicated_dict import ReplicatedDict, ServedDict
 from replidict.errors import ReplidictError, SecurityError, StorageError
 from replidict.http.app import asgi
-from replidict.http.problems import MEDIA_TYPE, Problem
+from replidict.http.connection import ACCEPTS_AT_ONCE, HEAD_BYTES, LimitedConnection
 from replidict.http.shutdown import FORCED, ShutdownDeadline
-from replidict.http.streams import STREAM
-from replidict.logging_thread import LogThrottle
-from replidict.operating_system import descriptor_limit, listen_alone
 from replidict.options import Options
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.operating_system import listen_alone
+from replidict.runtime.threads import clock
 from replidict.security import is_loopback
-from replidict.threads import clock
-
-# -- request heads ----------------------------------------------------------------------------------------------------
-#
-# Parses request heads with h11, and adds checks that h11 lacks.
-#
-# Rules:
-#
-# 1. The headers and the query are limited in size. h11 itself only limits a head that arrives in several pieces.
-# 2. A request with both Content-Length and Transfer-Encoding is refused. If a proxy relied on one of these headers and
-#    this server on the other, they could disagree about where the request ends, and an attacker could hide a second
-#    request in it. This is known as request smuggling (RFC 9112, 6.1 and 6.3).
-# 3. If the request target is an absolute URL, its host replaces the Host header (RFC 9112, 3.2.2), so that `Guard`
-#    checks the right host.
-
-
-HEAD_BYTES = 64 * 1024
-"""The maximum total size of a request's headers and query, in bytes."""
-_ABSOLUTE = re.compile(rb"https?://([^/?#]*)/?(.*)", re.IGNORECASE)
-
-
-class Heads(h11.Connection):
-    """An h11 connection that also checks each request head."""
-
-    @override
-    def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
-        event = super().next_event()
-        if isinstance(event, h11.Request):
-            _check(event)
-            return _relative(event)
-        return event
-
-
-def _check(request: h11.Request) -> None:
-    """Raise `h11.RemoteProtocolError` if the request must be refused (rules 1 and 2)."""
-    query = request.target.partition(b"?")[2]
-    headers = sum(len(name) + len(value) + len(b": \r\n") for name, value in request.headers)
-    if len(query) + headers > HEAD_BYTES:
-        raise h11.RemoteProtocolError("the headers and the query are too long", error_status_hint=431)
-    named = {name for name, _ in request.headers}
-    if b"transfer-encoding" in named and (b"content-length" in named or request.http_version < b"1.1"):
-        raise h11.RemoteProtocolError("Transfer-Encoding goes with no Content-Length, and came with HTTP/1.1")
-
-
-def _relative(request: h11.Request) -> h11.Request:
-    """Turn an absolute URL in the request target into a path and a Host header (rule 3)."""
-    found = _ABSOLUTE.fullmatch(request.target)
-    if found is None:
-        return request
-    host, path = found.groups()
-    others = [(name, value) for name, value in request.headers if name != b"host"]
-    return h11.Request(
-        method=request.method,
-        target=b"/" + path,
-        headers=[(b"host", host), *others],
-        http_version=request.http_version,
-    )
-
-
-# -- connection limits ------------------------------------------------------------------------------------------------
-#
-# Limits the duration, size and number of uvicorn's HTTP connections.
-#
-# Rules:
-#
-# 1. A client that sends nothing, sends its request too slowly, or does not read its response is disconnected.
-# 2. The number of connections is limited, so that the node has enough memory and file descriptors.
-# 3. A refused client gets an error response. The server then reads and discards any further data for a while.
-#    Closing a socket with unread data would reset the connection, and the response would be lost.
-# 4. A client that half-closes the connection after its last request still gets the response. An event stream, however,
-#    ends at that point.
-
-
-HEAD_SECONDS = 10.0
-"""How long the head of a request may take to arrive, in seconds. This is also how long the server discards data from a
-refused client."""
-TAKING_SECONDS = 30.0
-"""How long a client may leave its response unread, in seconds."""
-DROPPED_BYTES = 8 * 1024 * 1024
-"""If the server has to discard more than this many bytes from a client, it resets the connection."""
-_DESCRIPTORS = descriptor_limit()
-MAX_CONNECTIONS = min(500, _DESCRIPTORS // 2)
-MAX_REJECTED = min(100, _DESCRIPTORS // 8)
-"""How many connections above `MAX_CONNECTIONS` are answered with an error. Any more are closed immediately."""
-ACCEPTS_AT_ONCE = 16
-"""How many connections asyncio accepts before the event loop runs other callbacks, such as those that check the
-limits."""
-CHECK_SECONDS = 1.0
-
-_log_throttle = LogThrottle("HTTP")
-
-
-class LimitedConnection(H11Protocol):
-    """uvicorn's HTTP connection, with limits."""
-
-    def __init__(self, *arguments: Any, **named: Any) -> None:
-        super().__init__(*arguments, **named)
-        self.conn = Heads(h11.SERVER, self.config.h11_max_incomplete_event_size or HEAD_BYTES)
-        self._refused = False
-        self._request_complete = False
-        self._since = 0.0  # when the server began to wait for the client
-        self._unsent = 0  # how many bytes of the response were left at the last check
-        self._dropped = 0
-        self._check: asyncio.TimerHandle | None = None
-
-    @override
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
-        self._since = self.loop.time()
-        self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
-        if len(self.connections) <= MAX_CONNECTIONS:
-            return
-        why = f"new clients are refused, because {MAX_CONNECTIONS} are connected: check them, and `ulimit -n`"
-        _log_throttle.log("connections", clock(), why)
-        if len(self.connections) > MAX_CONNECTIONS + MAX_REJECTED:
-            transport.abort()
-        else:
-            self._refuse(Problem("busy", "too many connections to this node"))
-
-    @override
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._check is not None:
-            self._check.cancel()
-        super().connection_lost(exc)
-
-    @override
-    def data_received(self, data: bytes) -> None:
-        if self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]:  # a request begins
-            self._since, self._dropped = self.loop.time(), 0
-        if self._refused or (self._answered and self.conn.their_state is h11.SEND_BODY):
-            self._dropped += len(data)
-            if self._dropped > DROPPED_BYTES:
-                self._cut()
-                return
-        if not self._refused:
-            super().data_received(data)
-
-    @override
-    def eof_received(self) -> bool:  # type: ignore[override]
-        """Return whether to keep the connection open for writing after the client has half-closed it (rule 4)."""
-        self._request_complete = True
-        return not (self._refused or self.cycle is None or self._is_over or self._is_stream)
-
-    @override
-    def on_response_complete(self) -> None:
-        self._since, self._dropped = self.loop.time(), 0
-        super().on_response_complete()  # begins the next request if it has arrived
-        if self._request_complete and self._is_over:
-            self.transport.close()
-
-    @override
-    def send_400_response(self, msg: str) -> None:
-        error = sys.exc_info()[1]
-        if isinstance(error, h11.RemoteProtocolError) and error.error_status_hint == 431:
-            size = self.config.h11_max_incomplete_event_size
-            limit = f"headers and query may have {HEAD_BYTES} bytes, and with the path {size}"
-            self._refuse(Problem("head-too-large", limit))
-        else:
-            self._refuse(Problem("malformed-request", f"this is not HTTP/1.1: {error}"))
-
-    @override
-    def shutdown(self) -> None:
-        if self._refused:
-            self.transport.abort()
-        elif self._is_stream:
-            self.cycle.disconnected = True
-            self.cycle.message_event.set()
-            self.transport.write(self.conn.send(h11.EndOfMessage()) or b"")
-            self.transport.close()
-        else:
-            super().shutdown()
-
-    @override
-    def resume_writing(self) -> None:
-        self._since = self.loop.time()  # the client has read part of the response
-        super().resume_writing()
-
-    @property
-    def _answered(self) -> bool:
-        return self.cycle is not None and self.cycle.response_complete
-
-    @property
-    def _responding(self) -> bool:
-        """Whether a response has begun, but is not complete."""
-        return self.cycle is not None and self.cycle.response_started and not self._answered
-
-    @property
-    def _is_stream(self) -> bool:
-        """Whether the current response is a stream of events, which does not end by itself."""
-        return self._responding and STREAM in self.cycle.scope
-
-    @property
-    def _is_over(self) -> bool:
-        """Whether the connection can be closed once the client has stopped sending: its last request either has been
-        answered or has an incomplete body."""
-        return self._answered or self.conn.their_state is h11.SEND_BODY
-
-    def _check_client(self) -> None:
-        """Disconnect the client if it is too slow (rule 1). Runs every `CHECK_SECONDS`."""
-        self._check = self.loop.call_later(CHECK_SECONDS, self._check_client)
-        unsent = self.transport.get_write_buffer_size()
-        if unsent < self._unsent or (self._responding and not unsent):
-            self._since = self.loop.time()  # the client has read part of the response, or everything sent so far
-        self._unsent = unsent
-        waited = self.loop.time() - self._since
-        idle = self.timeout_keep_alive_task is not None and not self.conn.trailing_data[0]
-        if unsent > 0:
-            if waited > TAKING_SECONDS:
-                self._cut()
-        elif waited > HEAD_SECONDS and not idle and not self.transport.is_closing():
-            if self._refused or (self._answered and self.conn.their_state is not h11.IDLE):
-                self._cut()
-            elif self.cycle is None or self._answered:
-                self._refuse(Problem("request-too-slow", f"no request came within {HEAD_SECONDS:g} s"))
-
-    def _cut(self) -> None:
-        """Reset the connection, and discard data that the client has not read."""
-        sock = self.transport.get_extra_info("socket")
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        self.transport.abort()
-
-    def _refuse(self, problem: Problem) -> None:
-        """Send `problem` as the response, without involving the application. No more requests are handled on this
-        connection."""
-        self._refused = True
-        self._since = self.loop.time()
-        self._unset_keepalive_if_required()
-        if self._responding:
-            self._cut()  # the client would mistake an error response for part of the current one
-            return
-        if self.cycle is not None and not self._answered:
-            self.cycle.disconnected = True
-            self.cycle.message_event.set()
-        body = json.dumps(problem.body).encode()
-        lines = [
-            f"HTTP/1.1 {problem.status} {HTTPStatus(problem.status).phrase}",
-            f"Content-Type: {MEDIA_TYPE}",
-            f"Content-Length: {len(body)}",
-            "Connection: close",
-            *(f"{name}: {value}" for name, value in problem.headers.items()),
-        ]
-        self.transport.write("\r\n".join(lines).encode() + b"\r\n\r\n" + body)
-        try:
-            self.transport.write_eof()
-        except OSError:  # the client has disconnected
-            self.transport.abort()
-            return
-        self.flow.resume_reading()
-
 
 # -- server -----------------------------------------------------------------------------------------------------------
 #
@@ -294,6 +39,8 @@ class LimitedConnection(H11Protocol):
 # 2. The socket is bound before the dict is opened, so that the command fails early if the port is in use.
 # 3. When the server stops, it accepts no more connections, and finishes current requests within a time limit.
 
+
+_log_throttle = LogThrottle("HTTP")
 
 KEEP_ALIVE_SECONDS = 30
 GRACE_SECONDS = 10

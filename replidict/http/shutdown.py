@@ -15,7 +15,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Self
 
-from replidict.threads import OWN_THREADS, Latch
+from replidict.runtime.threads import OWN_THREADS, Latch
 
 SHUTDOWN_SECONDS = 20.0
 """How long a shutdown may take. systemd's unit in the runbook, Docker Compose and Kubernetes wait for 30 seconds."""

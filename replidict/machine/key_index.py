@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
 
-from replidict.machine.gil import yield_gil
 from replidict.machine.outcomes import Item
+from replidict.runtime.gil import yield_gil
 
 Ordered = TypeVar("Ordered", str, bytes)
 Read = TypeVar("Read")

@@ -30,9 +30,9 @@ from replidict.errors import EncodingError, brief
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.digest import StateDigest
 from replidict.machine.equality import canonical_key, canonical_key_of, canonical_keys, key_at
-from replidict.machine.gil import HAS_GIL, pause, yield_gil
 from replidict.machine.key_index import INDEX_COST, MAX_QUEUED, KeyIndex, prefix_end
 from replidict.machine.outcomes import MAX_CLEAR_EVENTS, Changes, Item, KeyChange, Removal
+from replidict.runtime.gil import HAS_GIL, pause, yield_gil
 
 PART = 1000
 """How many keys are read or freed at a time. Other threads can take the GIL in between."""

@@ -222,7 +222,7 @@ def incremented(op: cmd.Increment, present: bytes | None) -> bytes | Literal[Fal
     """Return the encoded sum, False if the sum can't be stored, or None if the two values can't be added.
 
     Not used if the program has its own codec. In that case, the node computes the sums and writes them instead of the
-    increments (see `node.operations`).
+    increments (see `operations.operations`).
     """
     try:
         return encode(add(stored_number(op.default if present is None else present), stored_number(op.by)))

@@ -1,1 +1,1 @@
-"""One process's copy of the dict, and how it is read, written and watched."""
+"""Runs in a member of the cluster: the copy of the dict that has a Raft engine and a store."""

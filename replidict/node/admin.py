@@ -16,6 +16,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from replidict.copy.calls import rounded
 from replidict.errors import (
     ClosedError,
     NotCommitted,
@@ -26,13 +27,12 @@ from replidict.errors import (
     raise_copy,
     waits_for_itself,
 )
-from replidict.node.calls import rounded
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.peer_messages import AddMember, Change, MembersReply, RemoveMember, TransferTo, Verdict
 from replidict.raft.state import MemberSet
+from replidict.runtime.threads import Latch, clock, in_node_thread
 from replidict.security import Security, is_loopback, split_address
 from replidict.status import Member
-from replidict.threads import Latch, clock, in_node_thread
 
 RETRY_PAUSE = 0.02  # how long to wait before a request is retried, in seconds
 REPORT_WITHIN = 2.0  # how long `members` waits for the leader's report on the members, in election timeouts

@@ -13,7 +13,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -22,13 +21,14 @@ from threading import get_ident
 from typing_extensions import override
 
 from replidict.errors import ReplidictError, StorageError, raise_copy
-from replidict.logging_thread import Logger
 from replidict.node.raft_node import RaftNode
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import OWN_THREADS, Latch, OwnThread, clock
 from replidict.storage import schema, snapshot
+from replidict.storage.backup import Backup, not_made
 from replidict.storage.directory import FAILURES, is_damage, new_file, remove, sync, sync_name, used_bytes
 from replidict.storage.lost_files import FilesLostError
 from replidict.storage.snapshot import LookUp, Snapshot
-from replidict.threads import OWN_THREADS, Latch, OwnThread, clock
 
 # -- online backup ----------------------------------------------------------------------------------------------------
 #
@@ -56,26 +56,6 @@ READERS_PAUSE = 0.001  # how often `end` checks whether all readers have finishe
 SYNC_BYTES = 8 * 1024 * 1024
 """A backup is synced each time this many bytes have been written. These syncs must be short, because they block the
 node's own."""
-
-
-@dataclass(frozen=True)
-class Backup:
-    """Describes a backup file that `ReplicatedDict.backup` has written. `ReplicatedDict.restore` can read the file."""
-
-    path: Path
-    """The path of the file."""
-
-    revision: int
-    """The revision of the last change in the backup. All earlier changes are in the backup, too."""
-
-    index: int
-    """The index of the last log entry that the backup includes."""
-
-    keys: int
-    """The number of keys."""
-
-    size: int
-    """The size of the file, in bytes."""
 
 
 class Backups:
@@ -229,11 +209,6 @@ class Backups:
         self._ended = reason
         while self._readers:
             time.sleep(READERS_PAUSE)
-
-
-def not_made(target: Path, error: BaseException | str) -> ReplidictError:
-    """Return the error for a backup that could not be made."""
-    return ReplidictError(f"{target}: no backup was made: {error}. The node keeps running")
 
 
 def _check_room(directory: Path, needed: int) -> None:

@@ -19,10 +19,10 @@ Rules:
 from __future__ import annotations
 
 from replidict.autopilot_state import AUTOPILOT_LEVEL
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
+from replidict.runtime.logging_thread import Logger
 from replidict.transport.process_connections import CONNECT_LEVEL
 from replidict.version import OLDEST, THIS, Release
 

@@ -15,20 +15,22 @@ from typing import Any, NotRequired, TypedDict, Unpack
 
 from typing_extensions import override
 
+from replidict.copy.dict_copy import OF_PARENT, DictCopy
+from replidict.copy.loop import LONGEST_PAUSE
 from replidict.errors import RemovedError, ReplidictError, StorageError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
 from replidict.node.feature_level import FeatureLevel
-from replidict.node.local_node import LONGEST_PAUSE, OF_PARENT, LocalNode
 from replidict.options import NO_NETWORK, Options
 from replidict.raft.autopilot import NodeIdAt
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.founding import Newcomer
 from replidict.raft.listener import EngineListener
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Background
 from replidict.security import named_among
 from replidict.status import Status
 from replidict.storage.directory import InitialState
@@ -36,7 +38,6 @@ from replidict.storage.last_run import LastRun
 from replidict.storage.schema import Identity, is_founder_alone
 from replidict.storage.scrubber import Scrubber, Shrinker
 from replidict.storage.store import Store
-from replidict.threads import Background
 from replidict.version import Release
 
 logger = Logger(__name__)
@@ -58,7 +59,7 @@ class EngineArguments(TypedDict):
     wall_clock: NotRequired[Callable[[], float]]
 
 
-class RaftNode(LocalNode, EngineListener):
+class RaftNode(DictCopy, EngineListener):
     """One member of the cluster, with its store, state machine, Raft engine, writes and reads."""
 
     engine: Engine

@@ -33,11 +33,11 @@ import msgspec
 
 from replidict.autopilot_state import AUTOPILOT_LEVEL, Action, AutopilotState, Forgotten, MemberChange
 from replidict.errors import ReplidictError
-from replidict.logging_thread import Logger
 from replidict.options import Options
 from replidict.raft.reconfiguration import Reconfiguration
 from replidict.raft.state import MemberSet, Peer, RaftState
-from replidict.threads import Call
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Call
 
 logger = Logger(__name__)
 

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from math import inf
 
 from replidict.errors import RemovedError, ReplidictError, StorageError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
-from replidict.pauses import blame_pause
 from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import RequestVote, TimeoutNow, VoteReply
 from replidict.raft.outbox import Outbox, ReplicatedLog, TransportInterface
 from replidict.raft.state import LEADER, Peer, RaftState, Role
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.pauses import blame_pause
 from replidict.storage.directory import supersede
 
 # -- elections --------------------------------------------------------------------------------------------------------

@@ -46,10 +46,10 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Forwarding, Replication
 from replidict.raft.state import LEADER, Configurations, MemberSet, Peer, RaftState, Role
+from replidict.runtime.threads import Background
 from replidict.storage import schema
 from replidict.storage.directory import leave_note
 from replidict.storage.store import Store
-from replidict.threads import Background
 from replidict.version import Release
 
 APPLY_AT_ONCE = 512

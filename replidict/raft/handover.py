@@ -27,11 +27,11 @@ from math import inf
 
 import msgspec
 
-from replidict.logging_thread import Logger
 from replidict.protocol.peer_messages import Fitness
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.reconfiguration import LeadershipTransfer
 from replidict.raft.state import Peer, RaftState
+from replidict.runtime.logging_thread import Logger
 
 logger = Logger(__name__)
 

@@ -30,16 +30,16 @@ from pathlib import Path
 from typing import BinaryIO
 
 from replidict.errors import StorageError
-from replidict.logging_thread import Logger
 from replidict.machine.state_machine import LoadedState
 from replidict.protocol.peer_messages import SnapshotPiece, SnapshotReply
 from replidict.raft.elections import Elections
 from replidict.raft.outbox import Outbox
 from replidict.raft.state import Peer, RaftState
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Background, Call
 from replidict.storage import log, snapshot
 from replidict.storage.directory import is_damage, private, remove, spare_reserve
 from replidict.storage.snapshot import Snapshot
-from replidict.threads import Background, Call
 
 logger = Logger(__name__)
 

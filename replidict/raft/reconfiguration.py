@@ -8,7 +8,6 @@ from dataclasses import replace
 import msgspec
 
 from replidict.errors import ReplidictError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import (
     WHY_MAX,
@@ -29,6 +28,7 @@ from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.read_index import ReadIndex
 from replidict.raft.replication import Replication
 from replidict.raft.state import MemberSet, Peer, RaftState
+from replidict.runtime.logging_thread import Logger
 from replidict.security import is_same, split_address
 
 # -- leadership transfer ----------------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from math import inf
 
 from replidict.errors import StorageError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.protocol.peer_messages import AppendEntries, AppendReply, CommitTo, Entry, Propose, ProposeRefused
 from replidict.raft.digest_comparison import DigestComparison
@@ -14,6 +13,7 @@ from replidict.raft.elections import Elections
 from replidict.raft.install_snapshot import InstallSnapshot
 from replidict.raft.outbox import Outbox, ReplicatedLog
 from replidict.raft.state import LEADER, Peer, QuorumRounds, RaftState
+from replidict.runtime.logging_thread import Logger
 
 # -- replication ------------------------------------------------------------------------------------------------------
 #

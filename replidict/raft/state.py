@@ -16,12 +16,12 @@ from typing import Self
 from pysyncobj.node import Node
 
 from replidict.autopilot_state import AutopilotState, MemberChange
-from replidict.logging_thread import LogThrottle
 from replidict.machine import commands as cmd
 from replidict.machine.commands import Configuration
 from replidict.options import Options
 from replidict.protocol.peer_messages import DigestAt, Entry, Fitness, LinksAre, MembersAre, Process
 from replidict.raft.listener import EngineListener
+from replidict.runtime.logging_thread import LogThrottle
 from replidict.security import named_among
 from replidict.storage import schema
 from replidict.storage.store import Store

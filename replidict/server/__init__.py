@@ -1,1 +1,1 @@
-"""Opens and closes nodes, and serves a node's clients and the processes that share the node."""
+"""Runs in the process that has a node: opens and closes it, and serves its clients and the programs that use it."""

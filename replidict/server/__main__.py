@@ -1,7 +1,9 @@
 """The first code that a node process runs: `python -PS .../replidict/server DIRECTORY`.
 
 Python runs this file as a script, also from a zip file. It can import only the standard library until the program has
-sent its `sys.path`. The standard streams are a socket to the program (see `node_process.NodeStart`).
+sent its `sys.path`. The standard streams are a socket to the program (see `sharing.launcher`).
+
+This file must stay in this folder: a running program of an earlier release starts it from here after an upgrade.
 """
 
 import os

@@ -30,19 +30,19 @@ from pysyncobj.poller import POLL_EVENT_TYPE
 from typing_extensions import override
 
 from replidict.errors import ClosedError, ReplidictError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.node.admin import ClusterAdmin
 from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
-from replidict.operating_system import user_id
 from replidict.options import NO_NETWORK
-from replidict.protocol import attach_messages as msg
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import user_id
+from replidict.runtime.threads import Latch
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.server.relay import Relay
 from replidict.status import Status
-from replidict.threads import Latch
 from replidict.transport import unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
@@ -56,7 +56,7 @@ MOST = 512
 LINES_MAX = 1000
 
 
-class NodeProcess(logging.Handler):
+class NodeProcessState(logging.Handler):
     """State shared between `AttachedProcesses` and the main thread of a node process (see `node_process`). Also serves
     as that process's logging handler."""
 
@@ -124,7 +124,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         cluster: ClusterAdmin,
         backups: Backups,
         security: msg.SecuritySettings,
-        node_process: NodeProcess | None,
+        node_process: NodeProcessState | None,
     ) -> None:
         """Start accepting connections. `node_process` is given only in a process dedicated to running the node. Raises
         `ReplidictError` if the socket can't be opened."""

@@ -6,15 +6,13 @@ A thread of each program with a custom codec converts values between that codec 
 from __future__ import annotations
 
 from collections.abc import Callable
-from traceback import format_exception_only
 from typing import Any
 
-from replidict.errors import EncodingError, StorageError, printable
-from replidict.machine.codec import DEFAULT_CODEC, Codec
-from replidict.machine.custom_codec import LabelledCodec
-from replidict.protocol import attach_messages as msg
+from replidict.errors import EncodingError, StorageError
+from replidict.machine.codec import DEFAULT_CODEC
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.threads import in_node_thread
 from replidict.server.relay import Relay
-from replidict.threads import in_node_thread
 
 CONVERT_TIMEOUT = 5.0
 """How long the node process waits for a program that offers its codec, and for that program's answer, in seconds."""
@@ -52,24 +50,3 @@ class RelayedCodec(Relay):
         if answer.error:
             raise EncodingError(answer.error)
         return answer.data
-
-
-class ValueConverter:
-    """A program's side of the relay."""
-
-    def __init__(self, codec: Codec) -> None:
-        self._fully_labelled = False
-        self._codec = LabelledCodec(codec, lambda: self._fully_labelled)
-
-    def __call__(self, request: bytes) -> bytes:
-        """Return the answer to a request."""
-        return msg.encode(self._answer(msg.decode_convert(request)))
-
-    def _answer(self, request: msg.Convert) -> msg.Converted:
-        self._fully_labelled = request.fully_labelled
-        source, target = (DEFAULT_CODEC, self._codec) if request.to_stored else (self._codec, DEFAULT_CODEC)
-        try:
-            return msg.Converted(target.encode(source.decode(request.data)))
-        except Exception as error:  # noqa: BLE001 -- a program's codec may raise anything
-            why = str(error) if isinstance(error, EncodingError) else "".join(format_exception_only(error)).strip()
-            return msg.Converted(b"", printable(why) or type(error).__name__)

@@ -19,10 +19,10 @@ from typing import Protocol
 import msgspec
 from typing_extensions import override
 
-from replidict.logging_thread import Logger
 from replidict.node.admin import ClusterAdmin
 from replidict.node.raft_node import RaftNode
-from replidict.protocol import attach_messages as msg
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.logging_thread import Logger
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL

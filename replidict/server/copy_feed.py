@@ -23,19 +23,19 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace as replace_in
 
+from replidict.copy.proposals import WINDOW
 from replidict.errors import ReplidictError
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.node.admin import ClusterAdmin
-from replidict.node.proposals import WINDOW
 from replidict.node.raft_node import RaftNode
-from replidict.protocol import attach_messages as msg
+from replidict.protocol import copy_messages as msg
 from replidict.protocol.peer_messages import TransferTo
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Workers
 from replidict.security import member_of
 from replidict.server.request_handler import NO_THREAD, in_parts
 from replidict.status import Status
 from replidict.storage.log import LOG_RETAIN_BYTES
-from replidict.threads import Workers
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, THIS
 
@@ -135,7 +135,7 @@ class CopyFeed(ABC, Generic[Served]):
         process.unread_replies = process.unread_replies + 1 if process.connection.full else 0
         self._send(process, reply)
 
-    def _send(self, process: Served, message: msg.FromHost | msg.ToConnected) -> None:
+    def _send(self, process: Served, message: msg.FromNode | msg.ToConnected) -> None:
         process.connection.send(msg.encode(message))
 
     def _forward(self, process: Served, command: bytes) -> None:

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from traceback import format_exception_only
 
 from replidict.errors import ReplidictError, printable
-from replidict.node.arguments import discovered_addresses
-from replidict.protocol import attach_messages as msg
+from replidict.operations.arguments import discovered_addresses
+from replidict.protocol import copy_messages as msg
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.security import checked_address, is_loopback, split_address
 from replidict.server.relay import Relay
@@ -72,11 +72,3 @@ class RelayedSource(Relay):
         if answer.error:
             raise DiscoverError(answer.error)
         return answer.addresses
-
-
-def answer_relay(source: Source, request: bytes) -> bytes:
-    """Return a program's answer to `RelayedSource`."""
-    try:
-        return msg.encode(msg.Discovered(call_source(source)))
-    except DiscoverError as error:
-        return msg.encode(msg.Discovered([], str(error)))

@@ -21,19 +21,20 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from replidict.client import Client, Joiner
+from replidict.client import Client
 from replidict.errors import ClosedError, ReplidictError, printable
-from replidict.logging_thread import Logger, LogThrottle
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest, StatusAnswer
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
+from replidict.runtime.logging_thread import Logger, LogThrottle
+from replidict.runtime.threads import OWN_THREADS, CallInThread, Latch, OwnThread, clock
 from replidict.security import Security
 from replidict.server.discover_source import Source, resolve
+from replidict.server.joining import Joiner
 from replidict.storage.directory import InitialState
 from replidict.storage.schema import old_clusters
-from replidict.threads import OWN_THREADS, CallInThread, Latch, OwnThread, clock
 from replidict.transport.dialing import MISSED_AFTER
 from replidict.transport.timeouts import Timeouts
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from replidict.copy.leases import milliseconds
 from replidict.errors import brief
 from replidict.machine import commands as cmd
 from replidict.machine.queues import DIGITS, JobRecord, is_numbered
-from replidict.node.leases import milliseconds
 from replidict.protocol.client_messages import JobDetails
 
 

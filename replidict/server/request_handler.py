@@ -17,38 +17,39 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from replidict import errors
+from replidict.copy.calls import Prepared
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.key_ranges import keys_in_order
+from replidict.copy.leases import milliseconds
+from replidict.copy.reads import confirm
+from replidict.copy.waiting import Waiter, run
+from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
 from replidict.errors import HistoryLost, NotCommitted, ReadTimeout, ReplidictError, brief, printable
-from replidict.logging_thread import Logger
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.custom_codec import labelled
 from replidict.machine.equality import canonical_key
 from replidict.machine.queues import decode_job
 from replidict.node.admin import ClusterAdmin
-from replidict.node.arguments import encoded_key, encoded_pairs, ttl_of
-from replidict.node.backups import Backups, not_made
-from replidict.node.calls import Prepared
-from replidict.node.key_ranges import keys_in_order
-from replidict.node.keyspace import Keyspace
-from replidict.node.leases import milliseconds
-from replidict.node.local_node import LocalNode
-from replidict.node.operations import ANY_REVISION, PLAIN, Modifiers, Operations
-from replidict.node.queues import adopting, change_job, jobs_of
+from replidict.node.backups import Backups
 from replidict.node.raft_node import RaftNode
-from replidict.node.reads import confirm
-from replidict.node.value_codec import ValueCodec
-from replidict.node.waiting import Waiter, run
-from replidict.node.watch_history import Cursor, Found, Interest, from_elsewhere
+from replidict.operations.arguments import encoded_key, encoded_pairs, ttl_of
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.operations import ANY_REVISION, PLAIN, Modifiers, Operations
+from replidict.operations.queues import adopting, change_job, jobs_of
+from replidict.operations.value_codec import ValueCodec
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
 from replidict.protocol.peer_messages import AddMember, RemoveMember
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.threads import Workers, clock
 from replidict.security import member_of
 from replidict.server.codec_relay import RelayedCodec
 from replidict.server.discovery import answer_to
 from replidict.server.job_details import details_of, importing
 from replidict.status import Status
+from replidict.storage.backup import not_made
 from replidict.storage.directory import remove
-from replidict.threads import Workers, clock
 from replidict.transport.admission import CLIENTS_MAX, Clients
 from replidict.version import Release
 
@@ -70,7 +71,7 @@ Plain = Callable[[bytes, bytes | None], bytes | None]
 
 
 def changes_for(
-    request: WatchRequest, node: LocalNode, waits: Callable[[], bool], plain: Plain
+    request: WatchRequest, node: DictCopy, waits: Callable[[], bool], plain: Plain
 ) -> Generator[EventsAnswer]:
     """Yield the changes that a client is watching, until `waits` returns False (the client has stopped listening).
 

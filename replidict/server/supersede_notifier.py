@@ -22,13 +22,13 @@ import logging
 
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, printable
-from replidict.fork_hooks import open_closed_in_child
-from replidict.logging_thread import LogThrottle
 from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.threads import OWN_THREADS, Latch, OwnThread
 from replidict.security import Security
 from replidict.storage import schema
-from replidict.threads import OWN_THREADS, Latch, OwnThread
 from replidict.transport.timeouts import Timeouts
 
 POLL_INTERVAL = 0.4  # time between attempts to connect, as a fraction of the election timeout

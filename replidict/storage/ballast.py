@@ -17,7 +17,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from replidict.operating_system import BINARY, allocate
+from replidict.runtime.operating_system import BINARY, allocate
 
 NAME = "ballast"
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal
 
 from replidict.errors import StorageError
-from replidict.operating_system import allocate, sync
+from replidict.runtime.operating_system import allocate, sync
 from replidict.storage import ballast, directory, schema
 
 # -- wal check --------------------------------------------------------------------------------------------------------

@@ -21,13 +21,13 @@ from typing import NamedTuple
 import msgspec
 
 from replidict.errors import RemovedError, StorageError
-from replidict.fork_hooks import open_closed_in_child
-from replidict.logging_thread import Logger
-from replidict.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
-from replidict.operating_system import sync as sync
-from replidict.paths import FILE_NAME as FILE_NAME
-from replidict.paths import expand_home
 from replidict.protocol.discovery_messages import Promises
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.operating_system import BINARY, DIRECTORY, OPEN_FILES_STAY, lock, unlock
+from replidict.runtime.operating_system import sync as sync
+from replidict.runtime.paths import FILE_NAME as FILE_NAME
+from replidict.runtime.paths import expand_home
 from replidict.security import named_among
 from replidict.storage import ballast, schema
 from replidict.storage.lost_files import refuse_if_lost

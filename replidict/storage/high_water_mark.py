@@ -24,7 +24,7 @@ import zlib
 from functools import lru_cache
 from pathlib import Path
 
-from replidict.operating_system import BINARY, read_at, write_at
+from replidict.runtime.operating_system import BINARY, read_at, write_at
 from replidict.storage import schema
 
 _SLOT = struct.Struct("<QQQQI")  # number, term, cuts, last index, vote

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import msgspec
 
-from replidict.operating_system import BINARY
+from replidict.runtime.operating_system import BINARY
 from replidict.storage.store import Store
 
 NAME = "last-run"

@@ -19,8 +19,8 @@ from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.state_machine import StateMachine
-from replidict.operating_system import lock
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.operating_system import lock
 from replidict.storage import directory, schema
 from replidict.storage.database import check_format, check_inside, check_outside, connect, is_unsynced
 from replidict.storage.directory import FILE_NAME, Directory, read_note

@@ -39,11 +39,11 @@ from typing import Any
 import msgspec
 
 from replidict.errors import EncodingError, brief
-from replidict.logging_thread import Logger
 from replidict.machine.equality import canonical_key
-from replidict.machine.gil import throttled_interval
 from replidict.machine.outcomes import Changes
 from replidict.machine.state_machine import StateMachine
+from replidict.runtime.gil import throttled_interval
+from replidict.runtime.logging_thread import Logger
 from replidict.storage import schema
 from replidict.storage.directory import DAMAGE_ADVICE, Forecast, leave_note
 from replidict.storage.log import log_rows

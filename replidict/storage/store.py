@@ -25,10 +25,10 @@ from pathlib import Path
 import msgspec
 
 from replidict.errors import StorageError
-from replidict.logging_thread import Logger
 from replidict.machine.state_machine import StateMachine
 from replidict.protocol.discovery_messages import Promises
 from replidict.protocol.peer_messages import Entry
+from replidict.runtime.logging_thread import Logger
 from replidict.storage import ballast, directory, large_values, log, schema, state_table
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.large_values import LargeValues

@@ -15,12 +15,12 @@ from typing import Any, Self, TypeVar
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine.codec import DEFAULT_CODEC, Codec
-from replidict.operating_system import listen_alone
 from replidict.options import Options
+from replidict.runtime.operating_system import listen_alone
+from replidict.runtime.threads import Latch, clock
 from replidict.security import split_address
-from replidict.server.open_node import OpenNode
+from replidict.server.node_runner import NodeRunner
 from replidict.testing.faults import Clock, Failure, arm, have_passed, nothing_is_due, steal_lock
-from replidict.threads import Latch, clock
 
 # -- ports ------------------------------------------------------------------------------------------------------------
 #
@@ -63,7 +63,7 @@ def reserve(address: str) -> socket.socket:
 # `Cluster`: real nodes in this process, which communicate over loopback.
 #
 # The nodes are opened through the public API. Faults use these hooks: `TcpTransport.cut` for partitions,
-# `Proposals.intercept` for failed writes, `LocalNode.wait` and `LocalNode.clock` for the timeouts of calls,
+# `Proposals.intercept` for failed writes, `DictCopy.wait` and `DictCopy.clock` for the timeouts of calls,
 # `HeldLeases.elapse` for leases, and `close(farewell=False)` for a killed process. Raft's timers don't use the test
 # clock, because advancing it would make the leader step down.
 
@@ -87,10 +87,10 @@ one of the previous ones."""
 Found = TypeVar("Found")
 
 
-def host_of(d: Dict) -> OpenNode:
-    """Return the `OpenNode` of a dict that was opened without `share=True`."""
-    assert isinstance(d._host, OpenNode)
-    return d._host
+def runner_of(d: Dict) -> NodeRunner:
+    """Return the `NodeRunner` of a dict that was opened without `share=True`."""
+    assert isinstance(d._runner, NodeRunner)
+    return d._runner
 
 
 class Cluster:
@@ -166,7 +166,7 @@ class Cluster:
             options=self._options,
             codec=self._codec,
         )
-        node = host_of(d).node
+        node = runner_of(d).node
         node.wait, node.clock = self.clock.wait, self.clock.time
         return d
 
@@ -179,7 +179,7 @@ class Cluster:
         self._paused.clear()
         for d in self._dicts:
             # Don't wait for the leases to be revoked, because the whole cluster is being closed.
-            host_of(d).close(farewell=False)
+            runner_of(d).close(farewell=False)
         self._dicts.clear()
         for port in self._down.values():
             port.close()
@@ -222,7 +222,7 @@ class Cluster:
         d = self._running(i)
         if i in self._paused:
             self._paused.pop(i).set()
-        host_of(d).close(farewell=False)
+        runner_of(d).close(farewell=False)
         self._down[i] = reserve(self._addresses[i])
         self._settle()
 
@@ -260,7 +260,7 @@ class Cluster:
             paused.set()
             resumed.wait()
 
-        host_of(d).node.call(block)
+        runner_of(d).node.call(block)
         paused.wait()
         self._settle()
 
@@ -346,21 +346,21 @@ class Cluster:
 
     def _up(self) -> list[int]:
         """Return the running nodes, including paused ones."""
-        return [i for i, d in enumerate(self._dicts) if i not in self._down and host_of(d).node.failure is None]
+        return [i for i, d in enumerate(self._dicts) if i not in self._down and runner_of(d).node.failure is None]
 
     def _in_thread(self, i: int, function: Callable[[], object]) -> None:
         """Run a function in a node's thread, and wait until the node has completed a full step after it. If the node is
         paused, only queue the function."""
-        call = host_of(self[i]).node.call(function)
+        call = runner_of(self[i]).node.call(function)
         if i not in self._paused:
             call.result()
-            host_of(self[i]).node.call(lambda: None).result()
+            runner_of(self[i]).node.call(lambda: None).result()
 
     def _apply_partition(self) -> None:
         for group in self._groups:
             others = [address for i, address in enumerate(self._addresses) if i not in group]
             for i in group.intersection(self._up()):
-                transport: Any = host_of(self[i]).node.engine.transport
+                transport: Any = runner_of(self[i]).node.engine.transport
                 self._in_thread(i, partial(transport.cut, others))
 
     def _reachable(self) -> list[list[int]]:
@@ -408,7 +408,7 @@ class Cluster:
     def _elapse(self, seconds: float) -> None:
         """Advance the cluster's clock, which decides what has expired, and then the clocks of the lease holders."""
         leader = self.leader()
-        nodes = {i: host_of(self[i]).node for i in self._up()}
+        nodes = {i: runner_of(self[i]).node for i in self._up()}
         shown = max((node.cluster_clock.now() for node in nodes.values()), default=0) + round(seconds * 1000)
         for i in sorted(nodes, key=lambda i: i != leader):  # the leader first, because its clock is authoritative
             self._in_thread(i, partial(have_passed, nodes[i], shown))

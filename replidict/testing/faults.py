@@ -11,12 +11,12 @@ from typing import Any
 from replidict.aio.async_dict import AsyncDict
 from replidict.api.internals import dict_of
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.copy.calls import NOTHING
+from replidict.copy.proposals import Proposals, Write
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
-from replidict.node.calls import NOTHING
-from replidict.node.proposals import Proposals, Write
 from replidict.node.raft_node import RaftNode
-from replidict.threads import clock
+from replidict.runtime.threads import clock
 
 # -- failing writes ---------------------------------------------------------------------------------------------------
 #
@@ -63,7 +63,7 @@ def arm(dicts: list[ReplicatedDict[Any, Any]], error: Failure, applied: bool) ->
     failure = _instance(error)
     if applied and isinstance(failure, NotCommitted):
         raise ValueError("applied=True: a write that raises NotCommitted is certainly not applied; use OutcomeUnknown")
-    all_proposals = [d._host.node.proposals for d in dicts]
+    all_proposals = [d._runner.copy.proposals for d in dicts]
     once = [failure]  # the first write pops the failure and raises it; no other write can
 
     def answered_otherwise(proposals: Proposals, write: Write) -> bool:

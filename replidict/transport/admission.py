@@ -54,7 +54,7 @@ class PendingRequest(NamedTuple):
     begin_by: float  # when the request times out, on the node's clock
 
 
-class ConnectedClient:
+class ClientState:
     """One client."""
 
     def __init__(self, connection: SocketConnection, now: float) -> None:
@@ -94,7 +94,7 @@ class Clients:
         self.on_over: Callable[[int, Request], None] = lambda number, request: None
         """Called when a request times out or its client disconnects, with the client's number and the request. The
         request may already be running. If it isn't, it must not be started."""
-        self._clients: dict[int, ConnectedClient] = {}  # by a number that is never reused
+        self._clients: dict[int, ClientState] = {}  # by a number that is never reused
         self._bytes = 0
         self._last = 0
 
@@ -112,7 +112,7 @@ class Clients:
                 return
             self._drop(min(idle, key=lambda client: client.since).connection, "dropped", "a new client takes its place")
         self._last += 1
-        self._clients[self._last] = ConnectedClient(connection, now)
+        self._clients[self._last] = ClientState(connection, now)
         connection.client = self._last
 
     def gone(self, number: int) -> None:

@@ -16,9 +16,9 @@ from typing import Any
 from pysyncobj.node import Node
 
 from replidict.errors import ReplidictError
-from replidict.logging_thread import LogThrottle
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.threads import CallInThread, Returned, clock
 from replidict.security import is_loopback, split_address
-from replidict.threads import CallInThread, Returned, clock
 from replidict.transport.sockets import SocketConnection, Target, connected, dial, look_up, numeric, reason
 from replidict.transport.timeouts import Timeouts
 

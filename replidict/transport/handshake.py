@@ -117,7 +117,7 @@ decode_handshake: Callable[[bytearray], Hello | Proof | Refused] = msgspec.msgpa
 # 7. If an authenticated node connects but is not a current member, this side sends it the list of members (`farewell`).
 #    This side then reads one message from that node, which may show that this side's own list of members is outdated.
 #    Any further messages are ignored.
-# 8. A client that keeps a copy of the dict is a *connected process*. It exchanges `attach_messages` instead of requests
+# 8. A client that keeps a copy of the dict is a *connected process*. It exchanges `copy_messages` instead of requests
 #    and answers. The session yields them undecoded, and they may be as large as those between nodes.
 #
 # This is the handshake. It is the same in all modes, except that the proofs are empty in plain mode and TLS mode:

@@ -12,8 +12,8 @@ from pysyncobj.poller import Poller
 
 from replidict.errors import ReplidictError, SecurityError
 from replidict.options import FRAME_MAX
+from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
-from replidict.threads import CallInThread, clock
 from replidict.transport.framing import WireError, frame
 from replidict.transport.handshake import CREDENTIALS, NodeIdentity, SessionState, WireSession
 from replidict.transport.sockets import SocketConnection, Target, Traffic, dial, look_up, numeric, reason

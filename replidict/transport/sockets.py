@@ -14,11 +14,11 @@ from typing import Any
 from pysyncobj.node import Node
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
-from replidict import nonblocking
 from replidict.errors import ReplidictError
-from replidict.fork_hooks import closed_in_child, open_closed_in_child
-from replidict.logging_thread import LogThrottle
-from replidict.operating_system import listen_alone, socket_error
+from replidict.runtime import nonblocking
+from replidict.runtime.fork_hooks import closed_in_child, open_closed_in_child
+from replidict.runtime.logging_thread import LogThrottle
+from replidict.runtime.operating_system import listen_alone, socket_error
 from replidict.security import is_loopback, split_address
 from replidict.transport.framing import WireError
 from replidict.transport.handshake import Opened, Received, WireSession

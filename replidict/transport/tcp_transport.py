@@ -15,10 +15,10 @@ from pysyncobj.poller import Poller
 from pysyncobj.transport import Transport
 from typing_extensions import override
 
-from replidict.logging_thread import Logger, LogThrottle
 from replidict.options import FRAME_MAX
 from replidict.protocol.client_messages import Request
 from replidict.protocol.peer_messages import MembersAre, Message, Process, encode
+from replidict.runtime.logging_thread import Logger, LogThrottle
 from replidict.security import Security
 from replidict.transport.admission import Clients, crowded_out
 from replidict.transport.dialing import PROBE_INTERVAL, Dialing, Pair

@@ -24,12 +24,12 @@ from pathlib import Path
 
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller
 
-from replidict import nonblocking
 from replidict.errors import ReplidictError, StorageError
-from replidict.fork_hooks import open_closed_in_child
-from replidict.operating_system import DIRECTORY, user_id
 from replidict.options import FRAME_MAX
-from replidict.threads import clock
+from replidict.runtime import nonblocking
+from replidict.runtime.fork_hooks import open_closed_in_child
+from replidict.runtime.operating_system import DIRECTORY, user_id
+from replidict.runtime.threads import clock
 from replidict.transport.framing import FrameReader, WireError, frame
 from replidict.transport.sockets import closed_on_error
 

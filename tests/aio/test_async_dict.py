@@ -34,6 +34,7 @@ from replidict import (
 from replidict.aio import AsyncDict
 from tests.support.aio import Async, in_a_loop, until
 from tests.support.clusters import Dict, alone, cluster, free_addresses, node_of, open_member, wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture(autouse=True)
@@ -186,7 +187,7 @@ async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> 
 @in_a_loop
 async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An event loop is woken once for all answers of a step of the node, and no thread is started."""
-    node, a = d._host.node, d.aio
+    node, a = copy_of(d), d.aio
     gate = threading.Event()
     woken: list[int] = []
 
@@ -214,10 +215,10 @@ async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.Monk
 @in_a_loop
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
     """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
-    d["large"], gate, proposals = bytes(600_000), threading.Event(), d._host.node.proposals
+    d["large"], gate, proposals = bytes(600_000), threading.Event(), copy_of(d).proposals
 
     before = proposals._sequence
-    d._host.node.call(gate.wait)
+    copy_of(d).call(gate.wait)
     calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
     await asyncio.sleep(0)
     gate.set()
@@ -258,7 +259,7 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
         await a.watch(snapshot=True).next()
 
     async def begin() -> list[asyncio.Task[Any]]:
-        d._host.node.call(gate.wait)
+        copy_of(d).call(gate.wait)
         calls = [hold(), look(), a.set("z", 1), a.barrier(), a.transact(lambda t: t.setdefault("v", 1))]
         tasks = [asyncio.ensure_future(call) for call in calls]
         await asyncio.sleep(0)
@@ -269,14 +270,14 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
     loop.close()
     gate.set()
     d["w"] = 1
-    d._host.node.call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
+    copy_of(d).call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
     for task in tasks:
         task._log_destroy_pending = False  # type: ignore[attr-defined]  # the test leaves them pending
     del tasks, task
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         gc.collect()
-    wait_until(lambda: d.locks() == () and not d._host.node.locks._requests, "the lock is given back")
+    wait_until(lambda: d.locks() == () and not copy_of(d).locks._requests, "the lock is given back")
     assert d["z"] == 1 and "y" not in d
     assert d.status().watchers == 0
 
@@ -306,7 +307,7 @@ def test_there_is_no_leader(tmp_path: Path) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-        await until(lambda: len(a.sync._host.node.proposals._left) == 1, "one write is given up")
+        await until(lambda: len(copy_of(a.sync).proposals._left) == 1, "one write is given up")
 
     with open_member(tmp_path, addresses, 0, timeout=0.3) as one:
         asyncio.run(main(one.aio), debug=True)
@@ -548,7 +549,7 @@ async def test_a_watch_does_not_wait_for_ever_for_its_snapshot(d: Dict, monkeypa
 async def test_a_candidate_waits_until_the_copy_can_be_read(tmp_path: Path) -> None:
     """A candidate in an attached process waits for the copy for longer than plain reads do."""
     with alone(tmp_path / "d", "attached") as d:
-        node = d._host.node
+        node = copy_of(d)
         node.timeout = 0.01
         node.call_and_wait(node.withhold_copy)
         async with d.aio.run_as_leader("work", lambda held: asyncio.Event().wait()) as candidate:

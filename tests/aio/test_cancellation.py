@@ -19,6 +19,7 @@ from replidict import Held, Options, ReplicatedDict, aio
 from replidict.aio.calls import in_thread
 from tests.support.aio import Async, in_a_loop, until
 from tests.support.clusters import Dict, standing_still, wait_until
+from tests.support.internals import copy_of
 
 Scenario = Callable[[Async], Coroutine[Any, Any, None]]
 
@@ -70,7 +71,7 @@ def d(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dict]:
 
 def nothing_is_left(d: Dict) -> bool:
     """Whether there are no locks, waiters, watches or pending reads, on this node and in the state of the cluster."""
-    node = d._host.node
+    node = copy_of(d)
     users = [lease for lease in list(node.leases._held.values()) if lease.users]
     return not (d.locks() or node.locks._requests or users or d.status().watchers or node.reads.confirmed)
 
@@ -290,10 +291,10 @@ async def test_cancelled_writes_are_forgotten_when_answered(d: Dict) -> None:
         for write in writes:
             write.cancel()
         await asyncio.gather(*writes, return_exceptions=True)
-        assert len(d._host.node.proposals._left) >= len(writes)
+        assert len(copy_of(d).proposals._left) >= len(writes)
     await d.aio.set("after", 1)
-    d._host.node.call_and_wait(d._host.node.proposals.step)
-    assert not d._host.node.proposals._left
+    copy_of(d).call_and_wait(copy_of(d).proposals.step)
+    assert not copy_of(d).proposals._left
 
 
 @in_a_loop

@@ -10,6 +10,7 @@ import pytest
 from replidict import ReplicatedDict, aio
 from tests.support.aio import in_a_loop
 from tests.support.clusters import alone
+from tests.support.internals import copy_of
 
 
 async def enter(manager):
@@ -47,8 +48,8 @@ async def test_the_first_call_does_not_block(tmp_path, monkeypatch, call):
         raise AssertionError("the event loop is blocked")
 
     with alone(tmp_path / "d", "attached", timeout=60), ReplicatedDict.attach(tmp_path / "d", timeout=60) as d:
-        assert not d._core.node.is_readable
-        monkeypatch.setattr(d._core.node, "wait", blocked)
+        assert not copy_of(d).is_readable
+        monkeypatch.setattr(copy_of(d), "wait", blocked)
         await CALLS[call](d.aio)
 
 
@@ -57,7 +58,7 @@ async def test_opening_loads_the_copy(tmp_path):
     """After `aio.attach`, even plain reads and `watch`, which are not coroutines, have nothing to wait for."""
     with alone(tmp_path / "d", "attached", timeout=60):
         async with aio.attach(tmp_path / "d", timeout=60) as a:
-            assert a._core.node.is_readable
+            assert copy_of(a).is_readable
 
 
 def test_wait_ready_without_time_returns_false(tmp_path):

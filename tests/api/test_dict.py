@@ -37,11 +37,12 @@ from replidict import (
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, Codec, encode_key
 from replidict.machine.state_machine import StateMachine
-from replidict.node.keyspace import Keyspace
-from replidict.node.operations import PLAIN, Operations
-from replidict.node.value_codec import ValueCodec
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.operations import PLAIN, Operations
+from replidict.operations.value_codec import ValueCodec
 from tests.support.clusters import QUICK, Dict, wait_until
 from tests.support.concurrency import in_threads
+from tests.support.internals import copy_of
 
 
 @pytest.fixture
@@ -363,7 +364,7 @@ def test_delete_many_counts_what_it_removes(d: Dict) -> None:
 
 def test_large_results_are_not_kept(d: Dict) -> None:
     """Nodes delete the large results of `pop` and `setdefault`, even if no other write follows."""
-    sessions, large = d._host.node.machine.sessions, b"v" * 70_000
+    sessions, large = copy_of(d).machine.sessions, b"v" * 70_000
     assert d.setdefault("a", large) == d.pop("a") == large
     wait_until(lambda: len(repr(sessions)) < len(large), "they are deleted")
 
@@ -375,7 +376,7 @@ def test_large_results_are_not_kept_after_closing(tmp_path: Path) -> None:
         d["a"] = large
         assert d.pop("a") == large
     with ReplicatedDict[str, bytes](tmp_path / "d", options=QUICK) as d:
-        assert len(repr(d._host.node.machine.sessions)) < len(large)
+        assert len(repr(copy_of(d).machine.sessions)) < len(large)
 
 
 def test_many_keys_go_in_order(tmp_path: Path) -> None:

@@ -26,15 +26,14 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api.internals import let_attach
+from replidict.copy.leases import HeldLease
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read, Reads, confirm
 from replidict.machine import commands as cmd
-from replidict.node.leases import HeldLease
-from replidict.node.proposals import Write
-from replidict.node.reads import Read, Reads, confirm
 from replidict.testing.cluster import QUICK
 from tests.support.clusters import (
     Dict,
     cluster,
-    host_of,
     leader_of,
     node_of,
     standing_still,
@@ -43,6 +42,7 @@ from tests.support.clusters import (
     wire_of,
 )
 from tests.support.concurrency import in_child
+from tests.support.internals import copy_of, runner_of
 from tests.support.state_machine import opened
 
 
@@ -201,7 +201,7 @@ def test_what_is_over_is_hidden_before_it_is_removed(tmp_path: Path) -> None:
         others = [node for node in nodes if node is not leader]
         wait_for_leader(nodes)  # nobody may stand for election while the leader is cut off
         let_attach(leader)
-        with ReplicatedDict[Any, Any](host_of(leader).path, share=True) as attached:
+        with ReplicatedDict[Any, Any](runner_of(leader).path, share=True) as attached:
             leader.update(a=1, z=2)
             leader.set("k", 1, ttl=0.5)
             for node in (*others, attached):
@@ -325,12 +325,12 @@ def test_without_deadlines_nothing_ticks(tmp_path: Path) -> None:
         for number in range(20):
             d[f"k{number}"] = number
         assert len(ticks(d)) == count
-        assert host_of(d).node.cluster_clock.next_deadline() == float("inf")
+        assert copy_of(d).cluster_clock.next_deadline() == float("inf")
 
 
 def test_a_reboot_pauses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While all machines are down, time stands still for ttls. Keys and locks then have as much left as before."""
-    monkeypatch.setattr("replidict.server.open_node.boot_id", iter(["first boot", "second boot"]).__next__)
+    monkeypatch.setattr("replidict.server.node_runner.boot_id", iter(["first boot", "second boot"]).__next__)
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         begun = time.monotonic()
         d.set("k", 1, ttl=1.0)
@@ -369,7 +369,7 @@ def test_a_lease_costs_the_same_beside_many(nodes: list[Dict], monkeypatch: pyte
         leases.append(d.lease(900))
         with d.lock("after", ttl=900):
             pass
-        d._host.node.call(lambda: None).result()
+        copy_of(d).call(lambda: None).result()
         assert 0 < len(looked_at) < 5
     for lease in leases:
         lease.revoke()
@@ -380,7 +380,7 @@ def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
     d = nodes[1]
     leases = [d.lease(60 + number) for number in range(20)]
     revision = d.revision
-    node = d._host.node
+    node = copy_of(d)
 
     def renew() -> None:
         held = list(node.leases._held.values())
@@ -399,7 +399,7 @@ def test_renewing_is_one_command_for_all(nodes: list[Dict]) -> None:
 
 def test_a_renewal_overtakes_other_writes(nodes: list[Dict]) -> None:
     """A renewal is sent before all writes that are waiting."""
-    node, renewed = nodes[1]._host.node, list[bool]()
+    node, renewed = copy_of(nodes[1]), list[bool]()
 
     def submit() -> None:
         waiting = Write(cmd.EndLeases([0]), 64, lambda: renewed.append(not node.leases._renewing))
@@ -462,7 +462,7 @@ def test_closing_ends_leases_though_an_answer_is_lost(tmp_path: Path) -> None:
     session."""
     with ReplicatedDict[str, int](tmp_path / "n") as d:
         d.set("service", 1, lease=d.lease(600))
-        proposals = d._host.node.proposals
+        proposals = copy_of(d).proposals
 
         def lose(write: Write) -> bool:
             proposals.intercept = None

@@ -14,6 +14,7 @@ import pytest
 
 from replidict import ClosedError, ReplicatedDict, StorageError
 from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
+from tests.support.internals import copy_of
 
 TIMEOUT = 60.0  # seconds
 
@@ -155,7 +156,7 @@ def test_failures_do_not_share_a_traceback(alone: Dict) -> None:
         go_on.wait(TIMEOUT)
         raise StorageError("the disk is gone")
 
-    alone._host.node.call(fail)
+    copy_of(alone).call(fail)
     assert begun.wait(TIMEOUT)
     under_way = [alone.submit(number, number) for number in range(5)]
     go_on.set()

@@ -17,10 +17,12 @@ from typing import Any
 
 import pytest
 
-from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError, logging_thread
-from replidict.node import futures, key_ranges
-from replidict.threads import OwnThread, Workers
-from tests.support.clusters import Dict, free_addresses, host_of, standing_still, wait_until
+from replidict import NotCommitted, Options, ReplicatedDict, ReplidictError
+from replidict.copy import futures, key_ranges
+from replidict.runtime import logging_thread
+from replidict.runtime.threads import OwnThread, Workers
+from tests.support.clusters import Dict, free_addresses, standing_still, wait_until
+from tests.support.internals import copy_of, runner_of
 from tests.support.line_interrupts import interrupted
 
 pytestmark = pytest.mark.slow
@@ -107,7 +109,7 @@ def test_an_interrupted_call_leaves_nothing_queued(tmp_path: Path, monkeypatch: 
 
     address, nobody = free_addresses(2)
     with ReplicatedDict[Any, Any](tmp_path / "d", address=address, peers=[nobody], timeout=1) as d:
-        node = host_of(d).node
+        node = copy_of(d)
         monkeypatch.setattr(node, "wait", interrupt)
         with pytest.raises(KeyboardInterrupt):
             eval(call, {"d": d})
@@ -131,7 +133,7 @@ def test_a_finalizer_between_any_two_lines_of_the_nodes_thread(tmp_path: Path, f
 import sys, threading, replidict
 path, finalizer = sys.argv[1], compile(sys.argv[2], "finalizer", "exec")
 seen, locks, leases, errors = set(), [], [], []
-names = ("node/leases.py", "node/locks.py", "replidict/threads.py", "api/locks.py")
+names = ("copy/leases.py", "copy/locks.py", "replidict/runtime/threads.py", "api/locks.py")
 def trace(frame, event, _):
     if not frame.f_code.co_filename.endswith(names):
         return trace
@@ -180,7 +182,7 @@ def in_the_nodes_thread(d: Dict, call: Callable[[], object]) -> object:
             return error
 
     began = time.monotonic()
-    result = d._host.node.call(attempt).result(TIMEOUT)
+    result = copy_of(d).call(attempt).result(TIMEOUT)
     assert time.monotonic() - began < 5, "it waited for itself"
     return result
 
@@ -278,7 +280,7 @@ asking.start()
 asked.wait()
 with threading._active_limbo_lock:
     d.set("b", 1)
-    d._host.node.call(fail).exception()
+    copy_of(d).call(fail).exception()
     d.close()
 told.wait()
 print("closed")
@@ -314,7 +316,7 @@ def test_a_logging_handler_ends_nothing(tmp_path: Path) -> None:
     own = logging_thread.Logger("replidict.test")
     with handled_by(leave), ReplicatedDict[str, int](tmp_path) as d:
         for text in ("one", "two"):
-            d._host.node.call(partial(own.error, text)).result(TIMEOUT)
+            copy_of(d).call(partial(own.error, text)).result(TIMEOUT)
         wait_until(lambda: {"one", "two"} <= set(handled), "both are handled")
 
 
@@ -331,7 +333,7 @@ def test_lines_that_are_dropped_are_counted(tmp_path: Path, monkeypatch: pytest.
     with handled_by(hang):
         with ReplicatedDict[str, int](tmp_path) as d:
             for number in range(10):
-                d._host.node.call(partial(own.error, str(number))).result(TIMEOUT)
+                copy_of(d).call(partial(own.error, str(number))).result(TIMEOUT)
         let_go.set()
         wait_until(lambda: "dropped" in "".join(handled), "it is said")
     assert f"{10 - sum(map(str.isdigit, handled))} lines" in handled[-1]
@@ -383,9 +385,9 @@ def test_a_node_does_not_wait_for_a_logging_handler(d: Dict) -> None:
         kept[record.getMessage()] = record
 
     with handled_by(keep):
-        own = logging_thread.Logger("replidict.node.local_node")
+        own = logging_thread.Logger("replidict.copy.dict_copy")
         before = time.time()
-        d._host.node.call(lambda: own.info("a line of %s", "the node")).result(TIMEOUT)
+        copy_of(d).call(lambda: own.info("a line of %s", "the node")).result(TIMEOUT)
         d["k"] = 1
         after = time.time()
         let_go.set()
@@ -424,7 +426,7 @@ def test_close_does_not_wait_for_ever_for_a_callback(d: Dict, monkeypatch: pytes
             d.submit("a", 1).add_done_callback(wait)
         assert waiting.wait(TIMEOUT)
         d.close()
-    assert d._host.futures._thread.join(TIMEOUT)
+    assert runner_of(d).futures._thread.join(TIMEOUT)
 
 
 # -- the end of the main thread and of the program ------------------------------------------------------------------

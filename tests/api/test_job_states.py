@@ -24,6 +24,7 @@ from replidict.machine.coordination import PIECE
 from replidict.testing import fail_next
 from tests.support.aio import in_a_loop
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +107,7 @@ def test_a_slow_worker_loses_its_job(d, waits):
             jobs.put("x")
         taken = pool.submit(jobs.get)
         if waits:
-            wait_until(lambda: d._core.node.machine.coordination.queues.waiting, "it waits")
+            wait_until(lambda: copy_of(d).machine.coordination.queues.waiting, "it waits")
             jobs.put("x")
         job = taken.result(60)
     assert job.lost.wait(60)
@@ -182,7 +183,7 @@ def test_forgetting_the_transaction_is_warned_of(d):
 
 def test_a_destroyed_queue_or_stream_leaves_nothing_behind(d):
     """Each command removes at most a piece. Other keys under the prefix stay, and numbers start at 1 again."""
-    jobs, audit, machine = d.queue("q/"), d.stream("s/"), d._core.node.machine
+    jobs, audit, machine = d.queue("q/"), d.stream("s/"), copy_of(d).machine
     d["q/settings"] = 1
     rows = set(machine.system_rows)
     with d.transaction() as t:

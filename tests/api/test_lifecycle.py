@@ -32,15 +32,15 @@ from replidict import (
     ReplicatedDict,
     ReplidictError,
     StorageError,
-    nonblocking,
 )
-from replidict.logging_thread import LogWriter
+from replidict.copy.calls import is_current
 from replidict.machine.key_map import Overlay
 from replidict.machine.outcomes import Item
-from replidict.node.calls import is_current
 from replidict.protocol.peer_messages import SnapshotPiece
 from replidict.raft.install_snapshot import INCOMING, _Incoming
 from replidict.raft.state import Peer
+from replidict.runtime import nonblocking
+from replidict.runtime.logging_thread import LogWriter
 from replidict.storage.store import Store
 from replidict.transport import dialing
 from tests.support.clusters import (
@@ -48,7 +48,6 @@ from tests.support.clusters import (
     Dict,
     cluster,
     free_addresses,
-    host_of,
     leader_of,
     open_member,
     wait_for_leader,
@@ -56,6 +55,7 @@ from tests.support.clusters import (
 )
 from tests.support.concurrency import in_child, in_threads, raised_by, run
 from tests.support.descriptors import open_descriptors
+from tests.support.internals import copy_of, runner_of
 
 OVERRUN = 0.5
 """How long a call may take beyond its timeout here, in seconds. Other processes may be using the processor. The
@@ -211,7 +211,7 @@ def test_the_waker_never_writes_to_a_closed_descriptor(tmp_path: Path, monkeypat
         return real_write(descriptor, data)
 
     monkeypatch.setattr(nonblocking, "write", write)
-    waker = host_of(d)._waker
+    waker = runner_of(d)._waker
     waker.sleeping = True
     try:
         waker.wake()
@@ -328,7 +328,7 @@ def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.Lo
     """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     d["a"] = 1
-    node, thread = host_of(d).node, host_of(d)._ticker
+    node, thread = copy_of(d), runner_of(d)._ticker
     cycle: list[Any] = [d]
     cycle.append(cycle)
     gc.disable()
@@ -473,7 +473,7 @@ def test_fork_child_gets_closed_error(d: Dict) -> None:
         d.close()
         return kinds == {ClosedError}, d.status().address, "closed" in repr(d)
 
-    machine = host_of(d).node.machine
+    machine = copy_of(d).machine
     machine.readable = Overlay(machine.items, {"a": Item(b"", b"", 1, 1)})
     result = in_child(work)
     machine.readable = machine.items
@@ -534,14 +534,14 @@ def test_fork_does_not_disturb_the_cluster(tmp_path: Path) -> None:
         leader = leader_of(nodes)
         term = leader.status().term
         wait_until(lambda: all(len(node.status().connected) == 2 for node in nodes), "all are connected")
-        connections = [[peer.connections for peer in host_of(node).node.engine.peers.values()] for node in nodes]
+        connections = [[peer.connections for peer in copy_of(node).engine.peers.values()] for node in nodes]
         for number in range(3):
             result = in_child(lambda: (sockets() - before, [raised_by(node.close) for node in nodes]))
             assert result == repr((set(), [None] * 3))
             for node in nodes:
                 node[number] = number
         assert leader.status().is_leader and leader.status().term == term
-        assert connections == [[peer.connections for peer in host_of(n).node.engine.peers.values()] for n in nodes]
+        assert connections == [[peer.connections for peer in copy_of(n).engine.peers.values()] for n in nodes]
 
 
 def test_fork_while_others_write(d: Dict) -> None:
@@ -635,7 +635,7 @@ def test_sent_without_quorum_is_unknown(tmp_path: Path) -> None:
                 node.close()
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(raised_by, partial(leader.set, "w", 1, timeout=60))
-            wait_until(lambda: len(host_of(leader).node.proposals._in_flight) == 1, "it is sent")
+            wait_until(lambda: len(copy_of(leader).proposals._in_flight) == 1, "it is sent")
             with times_out(OutcomeUnknown, 0.3):
                 leader.set("b", 2, timeout=0.3)
             with times_out(ReadTimeout, 0.3):
@@ -677,7 +677,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
             asyncio.run(cancelled(d))
         elif face == "interrupted":
             with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-                patch.setattr(d._host.node, "wait", interrupted)
+                patch.setattr(copy_of(d), "wait", interrupted)
                 d["paid"] = 1
         else:
             with pytest.raises(OutcomeUnknown, match="read from the same dict with linearizable=True"):
@@ -690,7 +690,7 @@ def test_a_linearizable_read_finds_out_whether_a_write_is_applied(
             found = pool.submit(lambda: asyncio.run(d.aio.get("paid", linearizable=True)))
         goes_on.set()
         assert found.result() == 1
-        assert is_current(d._host.node), "later reads wait for nothing"
+        assert is_current(copy_of(d)), "later reads wait for nothing"
 
 
 # -- crashes and disks ----------------------------------------------------------------------------------------------
@@ -702,7 +702,7 @@ def test_an_io_error_ends_one_node_and_not_the_cluster(tmp_path: Path, monkeypat
     with cluster(tmp_path) as nodes:
         leader = leader_of(nodes)
         leader["a"] = 1
-        monkeypatch.setattr(host_of(leader).node.store, "commit", Mock(side_effect=StorageError("the disk is gone")))
+        monkeypatch.setattr(copy_of(leader).store, "commit", Mock(side_effect=StorageError("the disk is gone")))
         with pytest.raises(StorageError, match=r"may or may not be applied: the disk is gone"):
             leader["b"] = 2  # other nodes may have the entry (promise 3)
         wait_until(lambda: raised_by(lambda: leader["a"]) is StorageError, "reads end as well")
@@ -731,7 +731,7 @@ def test_on_stop_is_called_when_a_node_fails(tmp_path: Path, caplog: pytest.LogC
     d.on_stop(reopen)
     failing = StorageError("the disk is gone")
     with pytest.raises(StorageError):
-        host_of(d).node.call(Mock(side_effect=failing)).result(30)
+        copy_of(d).call(Mock(side_effect=failing)).result(30)
     error, thread = told.get(timeout=30)
     assert error is failing and thread is not threading.current_thread()
     d.on_stop(told.put)
@@ -755,7 +755,7 @@ def test_close_returns_on_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureF
     directory."""
     d: Dict = ReplicatedDict(tmp_path)
     d["key"] = "value"
-    snapshots = host_of(d).node.engine.snapshots
+    snapshots = copy_of(d).engine.snapshots
     incoming = _Incoming(Peer("a:1"), SnapshotPiece(1, 1, 1, "a", 1, b"", 0, b""), tmp_path / INCOMING)
     incoming.file.close()
     incoming.file = open("/dev/full", "wb")  # type: ignore[assignment]  # noqa: SIM115
@@ -801,7 +801,7 @@ def test_close_ends_waiting_calls_at_once(tmp_path: Path, monkeypatch: pytest.Mo
     told: queue.Queue[type[BaseException] | None] = queue.Queue()
     for call in (WRITES["set"], WRITES["popitem"], READS["barrier"], READS["get, linearizable"]):
         threading.Thread(target=lambda call=call: told.put(raised_by(partial(call, d)))).start()
-    wait_until(lambda: len(host_of(d).node.proposals._queue) == 2, "the writes wait")
+    wait_until(lambda: len(copy_of(d).proposals._queue) == 2, "the writes wait")
     closing = threading.Thread(target=d.close)
     closing.start()
     try:

@@ -31,9 +31,10 @@ from replidict import (
 )
 from replidict.api import locks
 from replidict.api.leadership import next_pause
-from replidict.node import waiting
+from replidict.copy import waiting
 from replidict.testing import Cluster
 from tests.support.clusters import Dict, cluster, standing_still, wait_until
+from tests.support.internals import copy_of
 from tests.support.line_interrupts import interrupted
 
 
@@ -85,7 +86,7 @@ def test_two_releases_of_one_grant(d: Dict) -> None:
         lock.acquire()
         held = lock.held
         assert held is not None
-        release = partial(waiting.run, d._host.node, locks.release, held, 10)
+        release = partial(waiting.run, copy_of(d), locks.release, held, 10)
         reached = interrupted(point, release, release)
         assert d.locks() == ()
         release()
@@ -524,9 +525,9 @@ def test_tokens_grow_across_restore(tmp_path: Path) -> None:
 def test_a_lock_that_changes_hands_is_not_free(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other threads never see the moment in which the node's thread passes a lock from one holder to the next."""
     with d.lock("x"):
-        holders = d._host.node.machine.coordination.locks.by_name["x"].holders
+        holders = copy_of(d).machine.coordination.locks.by_name["x"].holders
         ((request, ticket),) = holders.items()
-        monkeypatch.setattr("replidict.node.locks.pause", lambda: holders.update({request: ticket}))
+        monkeypatch.setattr("replidict.copy.locks.pause", lambda: holders.update({request: ticket}))
         for look in (lambda: d.leader("x"), lambda: d.locks(), lambda: d.lock("x").locked()):
             holders.clear()
             assert look()

@@ -19,6 +19,7 @@ from replidict.api.core import DictCore
 from replidict.api.transaction import Commit
 from replidict.testing import Cluster
 from tests.support.clusters import Dict
+from tests.support.internals import runner_of
 
 
 class Json:
@@ -168,7 +169,7 @@ def reading(d: Dict, decode: Callable[[bytes], Any], timeout: float = 10.0) -> D
     codec = Json()
     codec.decode = decode  # type: ignore[method-assign]
     other = ReplicatedDict.__new__(ReplicatedDict)
-    other._use(DictCore(d._host, codec, d._core.options, timeout))
+    other._use(DictCore(runner_of(d), codec, d._core.options, timeout))
     return other
 
 

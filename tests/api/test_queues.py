@@ -25,15 +25,16 @@ from replidict import (
     TransactionConflict,
 )
 from replidict.api import streams
+from replidict.copy.calls import Prepared
+from replidict.copy.key_ranges import pairs_in_order
+from replidict.copy.waiting import Waiter
+from replidict.copy.watch_history import Waiters
 from replidict.machine import commands as cmd
-from replidict.node import queues
-from replidict.node.calls import Prepared
-from replidict.node.key_ranges import pairs_in_order
-from replidict.node.waiting import Waiter
-from replidict.node.watch_history import Waiters
+from replidict.operations import queues
 from replidict.testing import Cluster
 from tests.support.aio import in_a_loop
 from tests.support.clusters import Dict, cluster, wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture(scope="module")
@@ -134,7 +135,7 @@ async def test_a_job_is_given_back_when_its_commit_is_cancelled(d: Dict, monkeyp
     await jobs.put("x")
     task, loop = asyncio.create_task(work()), asyncio.get_running_loop()
     monkeypatch.setattr(
-        d._host.node.proposals,
+        copy_of(d).proposals,
         "intercept",
         lambda write: type(write.operation) is cmd.Transact and bool(loop.call_soon(task.cancel)),
     )
@@ -256,7 +257,7 @@ def test_a_job_that_goes_from_thread_to_thread(d: Dict, jobs: Queue[Any]) -> Non
     first = jobs.get()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(jobs.get)
-        wait_until(lambda: bool(d._host.node.machine.coordination.queues.waiting), "it waits")
+        wait_until(lambda: bool(copy_of(d).machine.coordination.queues.waiting), "it waits")
         first.give_back()
         second = waiting.result(60)
     d["something"] = 1  # by now, the node has forgotten the first request
@@ -279,7 +280,7 @@ def test_jobs_that_are_imported_while_a_queue_is_created_are_handed_out(
     d: Dict, monkeypatch: pytest.MonkeyPatch, use: str
 ) -> None:
     """Jobs may be imported right before the first command of a worker, or of a program that adds a job."""
-    jobs, proposals = d.queue("jobs/"), d._host.node.proposals
+    jobs, proposals = d.queue("jobs/"), copy_of(d).proposals
     submit = proposals.submit
 
     def submit_after_import(write: Any, **options: Any) -> None:

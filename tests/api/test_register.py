@@ -15,6 +15,7 @@ from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, OutcomeUn
 from replidict.api.internals import core_of
 from replidict.machine import commands as cmd
 from tests.support.clusters import QUICK, free_addresses, open_member, wait_until
+from tests.support.internals import copy_of
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def d(any_dict):
 
 def end_leases(d):
     """End this process's leases in the log, as their expiry does."""
-    leases = core_of(d).node.leases
+    leases = copy_of(d).leases
     ended = leases.held
     leases.end(list(ended))
     wait_until(lambda: not set(ended) & set(leases.held), "the leases have ended")
@@ -40,7 +41,7 @@ def test_the_key_exists_until_the_registration_is_closed(d):
     registration.close()
     with pytest.raises(LeaseLost, match="'web' is closed"):
         registration.update({"port": 3})
-    assert not core_of(d).node.leases.held
+    assert not copy_of(d).leases.held
 
 
 def test_coroutines(d):
@@ -53,7 +54,7 @@ def test_coroutines(d):
         await (await d.aio.register("b", 1)).close()
         # Hold the node's thread, or it may answer before the task has had to wait.
         held, cancelled = threading.Event(), threading.Event()
-        core_of(d).node.call(lambda: (held.set(), cancelled.wait(60)))
+        copy_of(d).call(lambda: (held.set(), cancelled.wait(60)))
         assert held.wait(60)
         task = asyncio.ensure_future(d.aio.register("c", 1))
         await asyncio.sleep(0)
@@ -63,7 +64,7 @@ def test_coroutines(d):
         assert task.cancelled()
 
     asyncio.run(main())
-    wait_until(lambda: not core_of(d).node.leases.held and not d, "nothing is left")
+    wait_until(lambda: not copy_of(d).leases.held and not d, "nothing is left")
 
 
 def test_the_latest_value_is_written_again(d):
@@ -109,7 +110,7 @@ def test_a_refused_value_is_forgotten(d):
     with d.register("key", "good", ttl=1.5) as registration:
         with pytest.raises(EncodingError):
             registration.update(object())
-        core_of(d).node.proposals.intercept = refuse
+        copy_of(d).proposals.intercept = refuse
         with pytest.raises(DiskFull):
             registration.update("refused")
         end_leases(d)
@@ -123,7 +124,7 @@ def test_bad_arguments(d):
         d.register("key", 1, ttl=0)
     with pytest.raises(EncodingError):
         d.register("key", object())
-    assert not d and not core_of(d).node.leases.held
+    assert not d and not copy_of(d).leases.held
 
 
 def test_an_outage(tmp_path, caplog):

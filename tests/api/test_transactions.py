@@ -32,11 +32,12 @@ from replidict import (
 from replidict.api.transact import LOSSES, lock_of
 from replidict.machine.key_map import items_of
 from replidict.machine.state_machine import StateMachine
-from replidict.node.read_set import ReadSet
+from replidict.operations.read_set import ReadSet
 from replidict.testing import Cluster
 from tests.api.transaction_model import CALLS, Model, outcome
 from tests.support.clusters import QUICK, Dict, cluster, wait_until
 from tests.support.concurrency import in_threads
+from tests.support.internals import copy_of
 
 T = Transaction[Any, Any]
 
@@ -162,7 +163,7 @@ def test_no_body_sees_two_moments(d: Dict) -> None:
 
 def test_a_snapshot_that_is_being_installed_is_another_moment(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """A body that has read the old state sees nothing of a snapshot, not even while the node loads it."""
-    machine = d._host.node.machine
+    machine = copy_of(d).machine
     rows = [(item.position, item.key, item.value, item.revision) for item in machine.items.values()]
 
     def install(keep: int, revision: int) -> None:
@@ -318,7 +319,7 @@ def test_attempts_and_timeout_end_the_retries(d: Dict) -> None:
 @pytest.mark.parametrize("face", ["threads", "coroutines"])
 def test_an_attempt_that_ends_too_late_sends_nothing(d: Dict, face: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the function uses up the time after a conflict, the error reports the conflict, not a missing majority."""
-    node, runs = d._host.node, list[int]()
+    node, runs = copy_of(d), list[int]()
     clock = node.clock
     monkeypatch.setattr(node, "clock", lambda: clock() + (3600 if len(runs) > 1 else 0))
 

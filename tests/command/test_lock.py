@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from replidict import ReplicatedDict
-from replidict.threads import clock
+from replidict.runtime.threads import clock
 from tests.support.clusters import QUICK, free_addresses, standing_still, wait_until, without_a_quorum
 from tests.support.command import run
 from tests.support.processes import processes, start_all

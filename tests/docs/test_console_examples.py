@@ -10,10 +10,11 @@ import pytest
 
 from replidict.command.main import main
 from replidict.http.app import ROUTES
+from replidict.http.connection import HEAD_SECONDS, TAKING_SECONDS
 from replidict.http.limits import SECONDS
 from replidict.http.problems import PROBLEMS
 from replidict.http.requests import LIMIT, MAX_LIMIT, MAX_TIMEOUT, TIMEOUT
-from replidict.http.server import HEAD_SECONDS, KEEP_ALIVE_SECONDS, TAKING_SECONDS
+from replidict.http.server import KEEP_ALIVE_SECONDS
 from tests.docs.console import Shell, check, form, free_ports, steps_of
 from tests.support.serving import ROOT
 

@@ -17,8 +17,8 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
+from replidict.copy.runner import REVOKE_TIMEOUT
 from replidict.http.server import GRACE_SECONDS, HAND_OVER_SECONDS
-from replidict.server.open_node import REVOKE_TIMEOUT
 from tests.compat import old_release
 from tests.support.clusters import wait_until
 from tests.support.namespaces import run_in_namespaces

@@ -14,9 +14,9 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
-from replidict import threads
 from replidict.http import asgi, streams
 from replidict.http.streams import Live
+from replidict.runtime import threads
 from tests.support.clusters import Dict, cluster, leader_of, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import assert_problem, client_of, serving

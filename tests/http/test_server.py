@@ -17,9 +17,10 @@ import pytest
 from replidict import ReplidictError, SecurityError
 from replidict.http import limits, server
 from replidict.http.app import asgi
+from replidict.http.connection import LimitedConnection
 from replidict.http.problems import Problem
 from replidict.http.server import HttpServer, check_protected, listening, token_of
-from replidict.logging_thread import LogThrottle
+from replidict.runtime.logging_thread import LogThrottle
 from tests.support.clusters import Dict, free_addresses, open_member, wait_until
 from tests.support.http import OPTIONS, Client, clients, path_of, request, serving
 from tests.support.http import port as port
@@ -75,9 +76,9 @@ def test_a_body_that_is_announced_and_empty(d: Dict, port: int) -> None:
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the server's time limits."""
-    monkeypatch.setattr(server, "HEAD_SECONDS", 0.3)
-    monkeypatch.setattr(server, "TAKING_SECONDS", 0.3)
-    monkeypatch.setattr(server, "CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("replidict.http.connection.HEAD_SECONDS", 0.3)
+    monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 0.3)
+    monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 0.05)
     monkeypatch.setattr(limits, "SECONDS", 0.3)
 
 
@@ -123,7 +124,7 @@ def test_clients_that_read_nothing(hurried: None, d: Dict, port: int) -> None:
 
 def test_clients_that_read_slowly(hurried: None, monkeypatch: pytest.MonkeyPatch, d: Dict) -> None:
     """A client that keeps reading gets the whole response, however long that takes."""
-    monkeypatch.setattr(server, "TAKING_SECONDS", 2.0)
+    monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 2.0)
     d["k"] = "x" * 4_000_000
     with serving(d) as (port, served):
         # With a small send buffer, the server notices each time that the client reads.
@@ -230,9 +231,9 @@ def test_malformed_requests(d: Dict, port: int) -> None:
 def test_too_many_connections(monkeypatch: pytest.MonkeyPatch, port: int, caplog: pytest.LogCaptureFixture) -> None:
     """Above the limit, a new client gets an error and is disconnected. Far above it, it gets no error. Others are not
     affected, and the log says why."""
-    monkeypatch.setattr(server, "_log_throttle", LogThrottle("HTTP"))
-    monkeypatch.setattr(server, "MAX_CONNECTIONS", 5)
-    monkeypatch.setattr(server, "MAX_REJECTED", 2)
+    monkeypatch.setattr("replidict.http.connection._log_throttle", LogThrottle("HTTP"))
+    monkeypatch.setattr("replidict.http.connection.MAX_CONNECTIONS", 5)
+    monkeypatch.setattr("replidict.http.connection.MAX_REJECTED", 2)
     with clients(port, [GET] * 5) as within:
         assert {client.problem() for client in within} == {"key-absent"}
         with clients(port, [GET] * 2) as above:
@@ -293,7 +294,7 @@ def test_answers_do_not_wait_for_acknowledgements(d: Dict) -> None:
     with serving(d) as (port, served), Client(port, GET) as client:
         assert client.problem() == "key-absent"
         [accepted] = served._server.server_state.connections
-        assert isinstance(accepted, server.LimitedConnection)
+        assert isinstance(accepted, LimitedConnection)
         taken = accepted.transport.get_extra_info("socket")
         assert taken.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from replidict.copy.key_ranges import pairs_in_order
 from replidict.machine import commands as cmd
 from replidict.machine import key_map
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.state_machine import StateMachine
-from replidict.node.key_ranges import pairs_in_order
 from tests.support.state_machine import Log, inc
 from tests.support.storage import put
 

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from replidict.copy import key_ranges
+from replidict.copy.key_ranges import keys_in_order, pairs_in_order, within_a_step
 from replidict.machine import commands as cmd
 from replidict.machine import key_map
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import LoadedState, StateMachine
-from replidict.node import key_ranges
-from replidict.node.key_ranges import keys_in_order, pairs_in_order, within_a_step
 from tests.support.clusters import Dict
 from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put

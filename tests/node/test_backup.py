@@ -26,10 +26,11 @@ import pytest
 
 from replidict import ClosedError, HistoryLost, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.node import backups
-from replidict.operating_system import user_id
+from replidict.runtime.operating_system import user_id
 from replidict.storage import directory, offline, schema, snapshot
 from replidict.storage.directory import FILE_NAME
-from tests.support.clusters import Dict, cluster, free_addresses, host_of, wait_until
+from tests.support.clusters import Dict, cluster, free_addresses, wait_until
+from tests.support.internals import copy_of, runner_of
 from tests.support.storage import small_disk
 
 as_root = pytest.mark.skipif(user_id() != 0, reason="only root may mount a small disk")
@@ -81,13 +82,13 @@ def test_a_file_is_never_replaced(d: Dict, tmp_path: Path) -> None:
     links = [] if sys.platform == "win32" else ["link"]  # Windows lets only administrators create links
     for name in links:
         (tmp_path / name).symlink_to(tmp_path / "nowhere")
-    commits = host_of(d).node.store.commits
+    commits = copy_of(d).store.commits
     before = left_in(tmp_path)
     for name in ("b", "d", *links):
         with pytest.raises(FileExistsError, match=name):
             d.backup(tmp_path / name)
     assert (tmp_path / "b").read_text() == "precious"
-    assert (left_in(tmp_path), host_of(d).node.store.commits) == (before, commits)
+    assert (left_in(tmp_path), copy_of(d).store.commits) == (before, commits)
 
 
 def test_simultaneous_backups_to_one_path(d: Dict, tmp_path: Path) -> None:
@@ -176,11 +177,11 @@ def test_close_ends_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, du
         nonlocal looked
         looked += 1
         arrived.set()
-        wait_until(lambda: host_of(d).backups._ended is not None, "the dict is closed")
+        wait_until(lambda: runner_of(d).backups._ended is not None, "the dict is closed")
         if during == "the copy":
             deadline = time.monotonic() + 0.2
             while time.monotonic() < deadline:
-                assert host_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
+                assert runner_of(d).directory.lock is not None, "nobody else may have the directory while it is read"
 
     monkeypatch.setattr(backups, "_check_room", lambda _, needed: None if needed else wait_a_little())
     with ThreadPoolExecutor(1) as thread:
@@ -230,7 +231,7 @@ def test_a_restored_dict(d: Dict, tmp_path: Path) -> None:
     with ReplicatedDict[Any, Any](tmp_path / "r") as r:
         assert list(r.items()) == [("a", "changed"), ("b", (3,)), ("c", "last")]
         assert {key: r.versioned(key) for key in r} == versions
-        assert not host_of(r).node.machine.sessions
+        assert not copy_of(r).machine.sessions
         after = r.status()
         assert (after.revision > later, after.keys) == (True, 3)
         assert after.applied_index >= made.index
@@ -332,7 +333,7 @@ def test_a_nodes_own_file_is_no_backup(tmp_path: Path) -> None:
 def test_what_a_node_sends_another_is_no_backup(d: Dict, tmp_path: Path) -> None:
     """A snapshot that one node sends to another has no origin, so `restore` refuses it."""
     d.backup(tmp_path / "b")
-    snapshot.create(host_of(d).node.store.uri, tmp_path / "sent")
+    snapshot.create(copy_of(d).store.uri, tmp_path / "sent")
     with pytest.raises(StorageError, match="sent: not a backup"):
         ReplicatedDict.restore(tmp_path / "sent", tmp_path / "r")
     assert not (tmp_path / "r").exists()
@@ -445,12 +446,12 @@ def test_not_before_the_newest_is_old(tmp_path: Path, monkeypatch: pytest.Monkey
     with ReplicatedDict[Any, Any](tmp_path / "d") as d:
         d["k"] = 2
         (path,) = kept(tmp_path / "d")
-        assert not host_of(d)._automatic._due()
+        assert not runner_of(d)._automatic._due()
         written = path.stat().st_mtime
         os.utime(path, (written - 1801, written - 1801))
-        assert host_of(d)._automatic._due()
+        assert runner_of(d)._automatic._due()
         os.utime(path, (written + 10_000, written + 10_000))
-        assert host_of(d)._automatic._due(), "a clock that was set back is no reason to take none for hours"
+        assert runner_of(d)._automatic._due(), "a clock that was set back is no reason to take none for hours"
 
 
 @pytest.mark.usefixtures("often")
@@ -486,7 +487,7 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 
             def tried_again() -> bool:
                 d["k"] = len(tried)
-                tried.add(host_of(d)._automatic._not_before)
+                tried.add(runner_of(d)._automatic._not_before)
                 return len(tried) > 4
 
             wait_until(tried_again, "it has tried a few times")
@@ -500,7 +501,7 @@ def test_no_room_for_snapshots(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 def test_forgotten_while_a_snapshot_is_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A dict without references may be garbage-collected in its own snapshot thread, and is closed there."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
-    host, thread = host_of(d), host_of(d)._automatic
+    host, thread = runner_of(d), runner_of(d)._automatic
     cycle: list[Any] = [d]
     cycle.append(cycle)
     arrived, go_on = threading.Event(), threading.Event()

@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from replidict import Options, OutcomeUnknown, ReadTimeout, ReplicatedDict
-from replidict.machine.gil import HAS_GIL
 from replidict.raft import replication
+from replidict.runtime.gil import HAS_GIL
 from replidict.storage.high_water_mark import HighWaterMark
 from tests.support.clusters import (
     Dict,

@@ -11,9 +11,9 @@ import pytest
 
 import replidict
 from replidict import NotCommitted, Options, ReplicatedDict
+from replidict.copy.proposals import Write
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
-from replidict.node.proposals import Write
 from replidict.protocol.peer_messages import encode
 from replidict.security import Mode, security_for
 from replidict.transport.framing import frame
@@ -22,6 +22,7 @@ from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, until
 from tests.support.clusters import Dict, free_addresses, open_member
+from tests.support.internals import copy_of
 from tests.support.link import HIGH, LOW, End, refused
 from tests.support.wire import MODES, Certificates
 
@@ -66,7 +67,7 @@ def test_a_write_above_the_level_names_who_is_in_the_way(alone: Dict) -> None:
 def test_any_number_of_writes_above_the_level_is_refused(alone: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """Thousands of such writes that wait together are all refused, and the node keeps running."""
     monkeypatch.setattr(cmd.Put, "level", LEVEL)
-    queued = alone._host.node.call(lambda: [alone.submit(str(number), number) for number in range(3000)])
+    queued = copy_of(alone).call(lambda: [alone.submit(str(number), number) for number in range(3000)])
     for future in queued.result(30):
         with pytest.raises(NotCommitted, match="feature level 4"):
             future.result(30)

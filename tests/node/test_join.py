@@ -22,11 +22,11 @@ from replidict import (
     SecurityError,
     StorageError,
 )
-from replidict.client import Joiner
 from replidict.protocol.client_messages import JoinedAnswer, JoinRequest
 from replidict.protocol.peer_messages import Change, Verdict
+from replidict.runtime.threads import Call
+from replidict.server.joining import Joiner
 from replidict.storage.directory import Directory
-from replidict.threads import Call
 from replidict.version import LEVEL
 from tests.support.clusters import (
     STEADY,
@@ -34,13 +34,13 @@ from tests.support.clusters import (
     client_of,
     cluster,
     free_addresses,
-    host_of,
     leader_of,
     open_member,
     wait_for_leader,
     wait_until,
     wire_of,
 )
+from tests.support.internals import copy_of, runner_of
 from tests.support.wire import SECRET, Certificates, given
 
 
@@ -296,7 +296,7 @@ def test_two_founders_without_disks_found_nothing(tmp_path: Path, stack: ExitSta
     blank: list[ReplicatedDict[Any, Any]] = []
     for number in (1, 2):
         blank.append(stack.enter_context(open_member(tmp_path / "empty", addresses, number)))
-        wait_until(lambda: host_of(blank[-1]).node.engine.elections.abstains, "it has met the third")
+        wait_until(lambda: runner_of(blank[-1]).node.engine.elections.abstains, "it has met the third")
     wait_until(lambda: all(len(node.status().connected) == 1 for node in blank), "the two have met")
     assert not blank[0].wait_ready(3)
     assert [node.status().leader for node in blank] == [None, None]
@@ -319,7 +319,7 @@ def test_a_member_that_was_away_stops_nobody(tmp_path: Path, stack: ExitStack) -
     anew.remove_peer(other, timeout=30)
     wait_until(lambda: voters(anew) == [founder], "it is alone")
     denied: list[str] = []
-    engine = host_of(anew).node.engine
+    engine = copy_of(anew).engine
     on_conflict = engine.on_identity_conflict
     engine.on_identity_conflict = denied.append  # type: ignore[method-assign, assignment]
     with joining(tmp_path, away, anew):
@@ -335,7 +335,7 @@ def test_a_founder_does_not_join(tmp_path: Path, stack: ExitStack) -> None:
     leader = leader_of(nodes)
     for address in (addresses[2], address_of(leader)):
         with pytest.raises(ReplidictError, match="is a founding member"):
-            host_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
+            runner_of(nodes[0]).cluster.admit(address, "0" * 32, True, 30)
     with pytest.raises(ReplidictError, match="with peers=, or remove it from the cluster first"):
         joining(tmp_path, addresses[2], nodes[0])
     nodes.append(stack.enter_context(open_member(tmp_path, addresses, 2)))
@@ -425,7 +425,7 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
         leader = leader_of(nodes)
         nodes.sort(key=lambda node: (node is not leader, address_of(node)))
         leaver, left = nodes[rank], [node for node in nodes if node is not nodes[rank]]
-        address, path = address_of(leaver), host_of(leaver).directory.path
+        address, path = address_of(leaver), runner_of(leaver).directory.path
         told: queue.Queue[ReplidictError] = queue.Queue()
         leaver.on_stop(told.put)
         left[0].remove_peer(address, timeout=30)
@@ -440,7 +440,7 @@ def test_removed_while_it_is_there(tmp_path: Path, rank: int) -> None:
 
 def lose_what_is_done(node: Dict) -> None:
     """Drop the answers that tell this node that a membership change is done."""
-    changes = host_of(node).node.engine.reconfiguration
+    changes = copy_of(node).engine.reconfiguration
     ask = changes.ask
 
     def ask_and_lose(change: Change, answer: Callable[[Verdict, str], None]) -> None:
@@ -488,7 +488,7 @@ def test_a_change_that_runs_out_of_time_gives_its_reason(tmp_path: Path, monkeyp
     """If there is no time left for the last retry, the error still says why the earlier requests failed."""
     addresses = free_addresses(3)
     with open_member(tmp_path, addresses, 0) as alone:
-        node = host_of(alone).node
+        node = copy_of(alone)
         call = node.call
         # The node's thread gets to the first request, but not to the second.
         ways = iter([call, lambda function: Call(function, None)])
@@ -537,14 +537,14 @@ def test_the_configuration_says_who_is_at_an_address(tmp_path: Path) -> None:
     configuration names none, the first node that was seen there may use it."""
 
     def let_in(node: Dict, node_id: str) -> str | None:
-        engine = host_of(node).node.engine
-        return host_of(node).node.call(lambda: engine.identity_refusal(address, node_id)).result(30)
+        engine = copy_of(node).engine
+        return copy_of(node).call(lambda: engine.identity_refusal(address, node_id)).result(30)
 
     with cluster(tmp_path) as nodes:
         (address,) = free_addresses(1)
         assert let_in(nodes[0], "first") is None
         assert "was first and is now second" in str(let_in(nodes[0], "second"))
-        host_of(nodes[0]).cluster.admit(address, "second", False, 30)
+        runner_of(nodes[0]).cluster.admit(address, "second", False, 30)
         for node in nodes:
             node.barrier()
             assert let_in(node, "second") is None

@@ -10,10 +10,11 @@ from unittest.mock import Mock, patch
 import pytest
 
 from replidict import ClosedError, NotCommitted, ReplicatedDict, StorageError
-from replidict.node.proposals import Proposals
-from replidict.threads import Call
+from replidict.copy.proposals import Proposals
+from replidict.runtime.threads import Call
 from tests.support.clusters import wait_until
 from tests.support.concurrency import in_threads
+from tests.support.internals import copy_of
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit, ValueError])
@@ -45,9 +46,9 @@ def test_what_is_raised_in_a_call_ends_the_node(tmp_path: Path, error: type[Base
         raise error("bad")
 
     with pytest.raises(ZeroDivisionError):
-        d._host.node.call(lambda: 1 // 0).result(10)
+        copy_of(d).call(lambda: 1 // 0).result(10)
     with pytest.raises(StorageError, match=f"has stopped: {error.__name__}: bad"):
-        d._host.node.call(fail).result(10)
+        copy_of(d).call(fail).result(10)
     wait_until(lambda: d.status().role == "stopped", "it says so")
     d.close()
 
@@ -56,7 +57,7 @@ def test_no_call_is_left_unanswered(tmp_path: Path) -> None:
     """If many threads make calls while the node closes, each call is answered, or refused at once with
     `ClosedError`."""
     d = ReplicatedDict[str, int](tmp_path / "d")
-    node = d._host.node
+    node = copy_of(d)
     asked: list[Call[int]] = []
 
     def ask() -> None:

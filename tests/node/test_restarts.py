@@ -8,8 +8,9 @@ import sys
 
 import pytest
 
-from replidict import ReplicatedDict, operating_system
-from replidict.server import open_node
+from replidict import ReplicatedDict
+from replidict.runtime import operating_system
+from replidict.server import node_runner
 from replidict.storage import last_run
 from tests.support.clusters import node_of
 from tests.support.concurrency import run
@@ -22,7 +23,7 @@ HOUR = 3600
 @pytest.fixture
 def shift_clock(monkeypatch):
     """Shifts the boot clock of the nodes that are opened from now on."""
-    return lambda seconds: monkeypatch.setattr(open_node, "clock", lambda: operating_system.clock() + seconds)
+    return lambda seconds: monkeypatch.setattr(node_runner, "clock", lambda: operating_system.clock() + seconds)
 
 
 @pytest.fixture
@@ -53,7 +54,7 @@ def test_downtime_counts(path, shift_clock):
 def test_nothing_counts_after_a_reboot(path, shift_clock, monkeypatch, boot_id):
     """With another boot id, or none, the clock may be that of another machine."""
     shift_clock(HOUR)
-    monkeypatch.setattr(open_node, "boot_id", lambda: boot_id)
+    monkeypatch.setattr(node_runner, "boot_id", lambda: boot_id)
     assert hours_counted(path) == 0
 
 
@@ -99,7 +100,7 @@ def test_the_wall_clock_does_not_count(path, monkeypatch):
 
 def test_a_time_namespace_has_a_boot_id_of_its_own():
     """Processes share the id only if they share the boot clock."""
-    program = [sys.executable, "-c", "from replidict.operating_system import boot_id; print(boot_id())"]
+    program = [sys.executable, "-c", "from replidict.runtime.operating_system import boot_id; print(boot_id())"]
     assert subprocess.check_output(program, text=True).strip() == operating_system.boot_id()
     unshare = ["unshare", "--user", "--map-root-user", "--time", "--boottime", str(HOUR), "--fork"]
     if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True).returncode:

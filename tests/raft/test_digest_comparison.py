@@ -21,6 +21,7 @@ from tests.simulator.mutants import STORY_OPTIONS
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import Scenario
 from tests.support.clusters import Dict, cluster, leader_of, wait_until
+from tests.support.internals import copy_of
 from tests.support.raft_parts import a_leader
 
 
@@ -30,7 +31,7 @@ def same_digest(nodes: list[Dict]) -> bool:
 
 
 def misapply(node: Dict) -> None:
-    machine = node._host.node.machine
+    machine = copy_of(node).machine
     apply = machine.apply
 
     def wrong(index: int, command: bytes) -> Outcome:

@@ -18,9 +18,9 @@ import pytest
 from pysyncobj import SyncObj, node, poller, syncobj, transport
 
 import replidict.raft.engine
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
 from replidict.errors import RemovedError
-from replidict.node.proposals import Write
-from replidict.node.reads import Read
 from replidict.options import Options
 from replidict.protocol.peer_messages import AddMember, ConfirmLeader, MembersAre, Message
 from tests.simulator.member_scenarios import made

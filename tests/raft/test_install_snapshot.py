@@ -23,20 +23,14 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.commands import NO_OP
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import (
-    AppendEntries,
-    AppendReply,
-    Entry,
-    SnapshotPiece,
-    SnapshotReply,
-)
+from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
+from replidict.runtime.threads import Workers
 from replidict.storage import directory, log, snapshot, state_table
 from replidict.storage.database import connect
 from replidict.storage.directory import Directory, founded_by
 from replidict.storage.high_water_mark import HighWaterMark
 from replidict.storage.store import Store
-from replidict.threads import Workers
 from replidict.transport.tcp_transport import NoTransport
 from tests.simulator import limits
 from tests.simulator.run_under_faults import new_cluster

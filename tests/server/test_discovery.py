@@ -23,6 +23,7 @@ from replidict.server import discover_source, discovery
 from replidict.transport import sockets
 from tests.compat import old_release
 from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
+from tests.support.internals import runner_of
 from tests.support.processes import Process
 from tests.support.serving import run
 from tests.support.wire import SECRET
@@ -192,7 +193,7 @@ def test_a_program_that_attached_before_the_founding_survives_its_node_process(s
     d = start(first, lambda: addresses, share=True, voter_count=2)
     waits_for(d, second)
     one_cluster([d, start(second, addresses, voter_count=2)])
-    os.kill(d._host._node_pid, signal.SIGKILL)
+    os.kill(runner_of(d)._node_pid, signal.SIGKILL)
     d["after"] = 1
     assert d["from 1"] == 1
 

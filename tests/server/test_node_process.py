@@ -20,7 +20,7 @@ import trustme
 
 import replidict
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, SecurityError, StorageError
-from replidict.server import node_process, shared_node
+from replidict.sharing import attached_runner, launcher
 from tests.support.clusters import QUICK, Dict, free_addresses, wait_until
 from tests.support.share import is_free, kill_node, node_processes, opened, running, served
 
@@ -48,11 +48,11 @@ def begin_with(tmp_path_factory, monkeypatch):
     """A function that makes node processes run some code before they open the node."""
 
     def patch(first):
-        script = (node_process._SCRIPT / "__main__.py").read_text()
+        script = (launcher._SCRIPT / "__main__.py").read_text()
         imported = "    from replidict.server.node_process import run\n"
         folder = tmp_path_factory.mktemp("script")
         (folder / "__main__.py").write_text(script.replace(imported, f"    exec({first!r}, globals())\n{imported}", 1))
-        monkeypatch.setattr(node_process, "_SCRIPT", folder)
+        monkeypatch.setattr(launcher, "_SCRIPT", folder)
 
     return patch
 
@@ -285,7 +285,7 @@ def test_other_options_after_a_reload(tmp_path: Path, monkeypatch: pytest.Monkey
     met, sleep = threading.Event(), time.sleep
 
     def look_again(seconds: float) -> None:
-        if seconds == shared_node.RECONNECT_DELAY:
+        if seconds == attached_runner.RECONNECT_DELAY:
             met.set()
         sleep(seconds)
 
@@ -306,7 +306,7 @@ def test_the_program_logs_for_the_node(tmp_path, caplog, begin_with):
     with opened(tmp_path / "d", address=addresses[0], peers=addresses[1:]) as d:
         assert d.status().address == addresses[0]
         wait_until(lambda: f"no connection to {addresses[1]}" in caplog.text, "it is logged here")
-    assert {record.name for record in caplog.records} >= {"replidict.logging_thread"}
+    assert {record.name for record in caplog.records} >= {"replidict.runtime.logging_thread"}
 
 
 def test_a_child_never_opens_what_its_parent_has_open(tmp_path: Path) -> None:

@@ -12,15 +12,17 @@ from typing import Any
 
 import pytest
 
-from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError, fork_hooks
+from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
 from replidict.client import Client
 from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.raft import elections
+from replidict.runtime import fork_hooks
 from replidict.server import supersede_notifier
-from tests.support.clusters import Dict, cluster, free_addresses, host_of, leader_of, wait_until, wire_of
+from tests.support.clusters import Dict, cluster, free_addresses, leader_of, wait_until, wire_of
 from tests.support.command import recover
 from tests.support.concurrency import in_child
+from tests.support.internals import copy_of, runner_of
 from tests.support.wire import Certificates, given
 
 pytestmark = pytest.mark.slow
@@ -82,7 +84,7 @@ def test_a_majority_that_comes_back_stops(tmp_path: Path, stack: ExitStack, capl
     old.recover()
     founder = old.open(0)
     assert founder.wait_ready(30)
-    assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in host_of(founder)._helpers) == 2
+    assert sum(isinstance(each, supersede_notifier.SupersedeNotifier) for each in runner_of(founder)._helpers) == 2
     caplog.set_level(logging.INFO)
     back = [old.open(1), old.open(2)]
     wait_until_stopped(*back)
@@ -150,7 +152,7 @@ def test_an_old_member_with_long_answers(
         asked.append(request)
         raise ReplidictError(f"no. {len(asked)}\nforged " + "x" * 1_000_000)
 
-    host_of(mad).node.engine.superseded.on_notice = answer  # type: ignore[method-assign]
+    copy_of(mad).engine.superseded.on_notice = answer  # type: ignore[method-assign]
     monkeypatch.setattr(supersede_notifier, "REQUEST_INTERVAL", 0.01)
     old.open(0)
     wait_until(lambda: len(asked) > 50, "it was asked and answered")

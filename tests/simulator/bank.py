@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from replidict.api.transaction import Transaction, TransactionState
+from replidict.copy.proposals import Write
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode
 from replidict.machine.state_machine import StateMachine
-from replidict.node.keyspace import Keyspace
-from replidict.node.proposals import Write
-from replidict.node.value_codec import ValueCodec
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.value_codec import ValueCodec
 from replidict.options import Options
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

@@ -19,12 +19,12 @@ from typing import Any
 
 import msgspec
 
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.machine.outcomes import Refusal
-from replidict.node.proposals import Write
-from replidict.node.reads import Read
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_states import marker_of

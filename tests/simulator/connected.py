@@ -19,9 +19,9 @@ from typing import Any
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
-from replidict.node.attached_copy import AttachedCopy
-from replidict.node.network_link import NetworkLink
 from replidict.options import Options
+from replidict.remote.network_link import NetworkLink
+from replidict.remote.remote_copy import RemoteCopy
 from replidict.server.connected_processes import ConnectedProcesses
 from replidict.testing.simulator.loop import Timer
 from replidict.testing.simulator.machine import Machine, World
@@ -159,13 +159,13 @@ class ConnectedProcess:
         link = partial(
             NetworkLink, addresses=addresses, network=lambda: (no_poller, self), clock=self.clock, rng=self.rng
         )
-        self.copy = AttachedCopy(DEFAULT_CODEC, Options(), self._wake, link)
+        self.copy = RemoteCopy(DEFAULT_CODEC, Options(), self._wake, link)
         self._wake()
 
     @property
     def link(self) -> NetworkLink:
-        assert isinstance(self.copy.engine, NetworkLink)
-        return self.copy.engine
+        assert isinstance(self.copy.link, NetworkLink)
+        return self.copy.link
 
     def clock(self) -> float:
         return self._offset + self._world.loop.now * self._rate

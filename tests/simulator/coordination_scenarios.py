@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from replidict.copy.leases import milliseconds
+from replidict.copy.locks import LockRequest, LockSpec, RequestState
+from replidict.copy.proposals import Write
 from replidict.errors import LockLost
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.node.leases import milliseconds
-from replidict.node.locks import LockRequest, LockSpec, RequestState
-from replidict.node.proposals import Write
 from replidict.protocol.peer_messages import Propose
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine

@@ -14,13 +14,13 @@ from __future__ import annotations
 import random
 from functools import partial
 
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.leases import HeldLease, milliseconds
+from replidict.copy.locks import LockRequest, LockSpec, RequestState
+from replidict.copy.proposals import Write
 from replidict.errors import LockLost, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.node.leases import HeldLease, milliseconds
-from replidict.node.local_node import LocalNode
-from replidict.node.locks import LockRequest, LockSpec, RequestState
-from replidict.node.proposals import Write
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_coordination import CoordinationChecks
@@ -60,7 +60,7 @@ class Coordinator:
         if self._machine.node is not None:
             self._release_resources(self._machine.node)
 
-    def _release_resources(self, node: LocalNode) -> None:
+    def _release_resources(self, node: DictCopy) -> None:
         if self._request is not None:
             node.locks.withdraw(self._request)
             self._request = None
@@ -83,7 +83,7 @@ class Coordinator:
         except ReplidictError:
             pass  # the node is about to stop
 
-    def _set(self, node: LocalNode) -> None:
+    def _set(self, node: DictCopy) -> None:
         """Store a key with a ttl, or one that is attached to the lease."""
         self._count += 1
         key = f"ttl {self._machine.name} {self._machine.incarnation} {self._count}"
@@ -102,7 +102,7 @@ class Coordinator:
             expiring = cmd.Expiring(cmd.Put(encode_key(key), encode("mortal")), milliseconds(ttl), None)
         node.proposals.submit(Write(expiring, 100, lambda: None))
 
-    def _ask(self, node: LocalNode) -> None:
+    def _ask(self, node: DictCopy) -> None:
         """Request a lock, or release or withdraw the current one."""
         if self._request is not None and self._request.state is not RequestState.OVER:
             if self._rng.random() < 0.7:
@@ -123,7 +123,7 @@ class Coordinator:
         self._request = request = node.locks.request(spec, woken)
         node.locks.ask(request, spec, self._rng.random() < 0.8)
 
-    def _fence(self, node: LocalNode) -> None:
+    def _fence(self, node: DictCopy) -> None:
         """Write with the token of the current lock, which may have been lost."""
         if self._request is not None and self._request.token:
             fenced = cmd.Fenced(self._request.name, self._request.token, cmd.Put(encode_key("fenced"), encode("x")))
@@ -133,7 +133,7 @@ class Coordinator:
             except LockLost:
                 self._request = None
 
-    def _open(self, node: LocalNode) -> None:
+    def _open(self, node: DictCopy) -> None:
         """Open a lease, or revoke the current one."""
         if self._lease is None or self._lease.lost.is_set():
             self._lease, _ = node.leases.ask(self._rng.choice(TTLS), lambda: None)

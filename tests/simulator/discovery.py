@@ -26,7 +26,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from replidict.node.proposals import Write
+from replidict.copy.proposals import Write
 from replidict.options import Options
 from replidict.protocol.discovery_messages import Founding, NodeReport, Promises
 from replidict.protocol.peer_messages import AddMember

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from replidict.copy.leases import HeldLease, milliseconds
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
 from replidict.machine.coordination import PIECE
-from replidict.node.leases import HeldLease, milliseconds
-from replidict.node.proposals import Write
-from replidict.node.reads import Read
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.check_watches import LEASED

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any
 
+from replidict.copy import proposals
 from replidict.machine import coordination, outcomes
-from replidict.node import proposals
 from replidict.raft import engine, install_snapshot, replication
 from replidict.storage import large_values, log, scrubber, state_table
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from replidict.node.reads import Read
+from replidict.copy.reads import Read
 from replidict.protocol.peer_messages import (
     AddMember,
     AppendEntries,

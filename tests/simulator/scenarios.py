@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from replidict.copy import proposals
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
-from replidict.node import proposals
-from replidict.node.proposals import Write
-from replidict.node.reads import Read
 from replidict.protocol.peer_messages import AppendEntries, Message, ReadIndexReply, SnapshotPiece, VoteReply
 from replidict.raft import engine, replication
 from replidict.raft.state import Role

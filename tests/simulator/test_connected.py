@@ -8,14 +8,14 @@ from itertools import count
 
 import pytest
 
+from replidict.copy.calls import is_recent
+from replidict.copy.locks import HELD, LockSpec
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
+from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import HistoryLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
-from replidict.node.calls import is_recent
-from replidict.node.locks import HELD, LockSpec
-from replidict.node.proposals import Write
-from replidict.node.reads import Read
-from replidict.node.watch_history import Cursor, Interest
 from replidict.options import Options
 from replidict.server import connected_processes
 from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
+from replidict.copy.proposals import Write
+from replidict.copy.watch_history import Interest
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode, encode_key
-from replidict.node.proposals import Write
-from replidict.node.watch_history import Interest
 from tests.simulator.checked_cluster import Cluster
 from tests.simulator.scenarios import a_leader, until
 from tests.simulator.watchers import LAGS, Watcher

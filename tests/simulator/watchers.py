@@ -16,11 +16,11 @@ import random
 from collections.abc import Hashable, Sequence
 from functools import partial
 
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.watch_history import Cursor, Interest
 from replidict.errors import HistoryLost
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import KeyChange
-from replidict.node.local_node import LocalNode
-from replidict.node.watch_history import Cursor, Interest
 from replidict.testing.simulator.loop import Timer, Violation
 from replidict.testing.simulator.machine import Machine
 from tests.simulator.checked_cluster import Cluster
@@ -41,7 +41,7 @@ class Watcher:
         self._checks = cluster.checker.watches
         self._state: dict[Hashable, bytes] = {}
         self._machine: Machine | None = None
-        self._node: LocalNode | None = None
+        self._node: DictCopy | None = None
         self._cursor: Cursor | None = None
         self._timer: Timer | None = None
         self._begun = False
@@ -69,13 +69,13 @@ class Watcher:
             self._timer.cancel()
         self._cursor = self._machine = self._node = self._timer = None
 
-    def _begin(self, node: LocalNode) -> None:
+    def _begin(self, node: DictCopy) -> None:
         """Start with the current state or, if the seed says so, with the first change."""
         self._begun = True
         if node.history.oldest or self._rng.random() < 0.5:
             self._take_state(node)
 
-    def _take_state(self, node: LocalNode) -> None:
+    def _take_state(self, node: DictCopy) -> None:
         items = node.machine.items
         self._state = {key: item.value for key, item in items.items() if self.interest.covers(key)}
         self.revision = node.machine.revision
@@ -96,7 +96,7 @@ class Watcher:
         if self.lag is not None:
             self._woken()
 
-    def read_all(self, node: LocalNode) -> int:
+    def read_all(self, node: DictCopy) -> int:
         """Read all available changes, and return their number."""
         cursor, count = self._cursor, 0
         assert cursor is not None
@@ -118,7 +118,7 @@ class Watcher:
             self._compare(node)
         return count
 
-    def _lose(self, node: LocalNode, lost: HistoryLost) -> None:
+    def _lose(self, node: DictCopy, lost: HistoryLost) -> None:
         self.losses += 1
         self._cluster.trace.note(self.name, "lost", lost)
         if not self.revision < lost.oldest <= lost.current == node.machine.revision:
@@ -141,7 +141,7 @@ class Watcher:
                 self._state[key] = value
         self.revision = revision
 
-    def _compare(self, node: LocalNode) -> None:
+    def _compare(self, node: DictCopy) -> None:
         held = {key: item.value for key, item in node.machine.items.items() if self.interest.covers(key)}
         if held != self._state:
             raise Violation("watch", f"{self.name}, at {self.revision}, makes {self._state} of it; it is {held}")

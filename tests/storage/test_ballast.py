@@ -12,6 +12,7 @@ from replidict.storage import ballast, state_table
 from replidict.storage.directory import RESERVE
 from replidict.storage.state_table import PIECE_ROWS, Edits
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 from tests.support.storage import small_disk
 
 needs_root = pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="only root may mount a small disk")
@@ -72,7 +73,7 @@ def test_clearing_on_a_full_disk_takes_many_short_steps(tmp_path, monkeypatch, t
         with suppress(DiskFull):
             while True:
                 d.set_many({f"k/{len(d) + number}": bytes(600) for number in range(1000)}, ttl=ttl)
-        keys, node = len(d), d._host.node
+        keys, node = len(d), copy_of(d)
         node.call_and_wait(node.store.flush)
         deleted, write, step = [0], Edits.write, node.step
 

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from replidict import DiskFull, NotCommitted, ReplicatedDict
+from replidict.copy import proposals
 from replidict.errors import StorageError
-from replidict.node import proposals
 from replidict.raft.replication import Forwarding
 from replidict.storage import directory, schema, snapshot
 from replidict.storage.directory import FILE_NAME

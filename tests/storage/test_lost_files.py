@@ -13,6 +13,7 @@ from replidict.http import asgi
 from replidict.storage.lost_files import RECENT_NS, FilesLostError, OpenFiles
 from tests.support.clusters import alone, cluster, leader_of, wait_until
 from tests.support.command import out
+from tests.support.internals import runner_of
 from tests.support.share import opened
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="open files can't be removed or renamed")
@@ -105,7 +106,7 @@ def test_it_completes_no_majority(tmp_path):
         leader = leader_of(nodes)
         leader["before"] = 1
         first, second = (node for node in nodes if node is not leader)
-        shutil.rmtree(leader._host.path)
+        shutil.rmtree(runner_of(leader).path)
         wait_until(lambda: leader.status().read_only is not None, "it has noticed")
         first.set("without it", 2, timeout=60)
         second.close()

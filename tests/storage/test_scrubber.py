@@ -19,7 +19,8 @@ from replidict.machine.codec import encode, encode_key
 from replidict.storage import directory, schema, scrubber
 from replidict.storage.scrubber import PIECE_BYTES, SHRINK_EVERY, SHRINK_PAGES, Shrinker
 from replidict.storage.state_table import DELETE_AT_ONCE
-from tests.support.clusters import host_of, no_descriptor_left, wait_until
+from tests.support.clusters import no_descriptor_left, wait_until
+from tests.support.internals import copy_of
 from tests.support.storage import RATE, Rig, Scrubbing, raised, rig
 
 
@@ -184,7 +185,7 @@ def test_a_running_node_finds_a_changed_row(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(scrubber, "PASS_INTERVAL", 0.05)
     with ReplicatedDict[str, int](tmp_path, options=Options(scrub_bytes_per_second=10_000_000)) as d:
         d.update({f"key {number}": number for number in range(20)})
-        node = host_of(d).node
+        node = copy_of(d)
         node.call_and_wait(node.store.flush)
         wait_until(lambda: d.status().scrub_passes > 2, "it is read through")
         assert d.status().scrub_bytes > 1_000 and d.status().scrub_age is not None

@@ -24,11 +24,11 @@ from replidict.api.internals import let_attach
 from replidict.client import Client
 from replidict.node.raft_node import RaftNode
 from replidict.raft.engine import Engine
+from replidict.runtime.threads import Latch
 from replidict.security import Mode, security_for
 from replidict.testing.cluster import free_addresses as free_addresses
-from replidict.testing.cluster import host_of as host_of
-from replidict.threads import Latch
 from replidict.transport.tcp_transport import TcpTransport
+from tests.support.internals import copy_of
 from tests.support.wire import SECRET, Certificates
 
 Dict = ReplicatedDict[Any, Any]
@@ -66,11 +66,11 @@ def alone(path: Path, kind: str, **arguments: Any) -> Iterator[Dict]:
 
 
 def node_of(d: Dict) -> RaftNode:
-    return host_of(d).node
+    return copy_of(d)
 
 
 def wire_of(node: Dict) -> TcpTransport:
-    wire = host_of(node).node.engine.transport
+    wire = copy_of(node).engine.transport
     assert isinstance(wire, TcpTransport)
     return wire
 
@@ -186,7 +186,7 @@ def standing_still(d: Dict, meanwhile: Callable[[], object] | None = None) -> It
             meanwhile()
         over.wait()
 
-    d._host.node.call(stand)
+    copy_of(d).call(stand)
     begun.wait()
     try:
         yield

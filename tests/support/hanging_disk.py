@@ -3,8 +3,9 @@
 import threading
 from contextlib import contextmanager
 
-from replidict.node import watchdog
+from replidict.runtime import watchdog
 from replidict.storage.high_water_mark import HighWaterMark
+from tests.support.internals import copy_of
 
 
 def hurry_watchdog(set_attribute=setattr):
@@ -18,7 +19,7 @@ def hurry_watchdog(set_attribute=setattr):
 @contextmanager
 def hanging(d):
     """During this block, the next commit of this dict's node does not return."""
-    mark, lock = d._host.node.store._mark, threading.Lock()
+    mark, lock = copy_of(d).store._mark, threading.Lock()
     lock.acquire()
 
     def note(*arguments):

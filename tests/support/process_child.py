@@ -28,11 +28,12 @@ from typing import Any
 from replidict import Options, ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
-from replidict.operating_system import write_at
+from replidict.runtime.operating_system import write_at
 from replidict.security import split_address
-from replidict.server.open_node import OpenNode
+from replidict.server.node_runner import NodeRunner
 from replidict.storage.directory import FILE_NAME
 from replidict.version import LEVEL
+from tests.support.internals import copy_of, runner_of
 
 THREADS = 16  # how many operations a node does at a time
 
@@ -192,8 +193,8 @@ def run_node(config: dict[str, Any]) -> None:
     def perform(kind: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
         match kind:
             case "status":
-                assert isinstance(opened._host, OpenNode)
-                node = opened._host.node
+                assert isinstance(runner_of(opened), NodeRunner)
+                node = copy_of(opened)
                 more = {"commits": node.store.commits, "installed": node.engine.snapshots.installed}
                 return {**asdict(opened.status()), **more}
             case "snapshot":

@@ -28,10 +28,10 @@ from replidict.raft.read_index import ReadIndex
 from replidict.raft.reconfiguration import LeadershipTransfer, Reconfiguration
 from replidict.raft.replication import Follower, Replication
 from replidict.raft.state import Peer, RaftState, Role
+from replidict.runtime.threads import Workers
 from replidict.storage.directory import founded_by, write_initial_metadata
 from replidict.storage.store import Store
 from replidict.testing.simulator.machine import lay_out
-from replidict.threads import Workers
 
 OPTIONS = Options(lease_reads=True)
 TIMEOUT = OPTIONS.election_timeout

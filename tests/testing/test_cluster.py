@@ -27,6 +27,7 @@ from replidict import (
 )
 from replidict.testing import Cluster, fail_next, steal_lock
 from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
 from tests.support.pages import python_blocks
 
 pytestmark = pytest.mark.slow
@@ -228,7 +229,7 @@ def test_calls_run_out_of_time_at_once(c: Cluster) -> None:
     ]
     with ThreadPoolExecutor(4) as pool:
         done = [pool.submit(each) for each in calls]
-        proposals = d._host.node.proposals
+        proposals = copy_of(d).proposals
         wait_until(lambda: len(proposals._queue) >= 3, "they wait")
         c.clock.advance(400)
         assert not any(each.done() for each in done)

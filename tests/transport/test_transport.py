@@ -17,11 +17,11 @@ import pytest
 from pysyncobj.node import Node
 from pysyncobj.poller import POLL_EVENT_TYPE, Poller, PollPoller, SelectPoller
 
-from replidict import logging_thread
 from replidict.errors import ReplidictError
-from replidict.logging_thread import LogThrottle
 from replidict.protocol import peer_messages
 from replidict.protocol.peer_messages import Message, Propose, TimeoutNow
+from replidict.runtime import logging_thread
+from replidict.runtime.logging_thread import LogThrottle
 from replidict.security import Mode, security_for
 from replidict.transport import dialing, sockets, tcp_transport
 from replidict.transport.dialing import MISSED_CALL

@@ -20,13 +20,13 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
 from replidict.protocol.peer_messages import Message, Process
+from replidict.runtime.threads import Call
 from replidict.security import split_address
 from replidict.storage import schema
 from replidict.storage.directory import InitialState, write_initial_metadata
 from replidict.storage.store import Store
 from replidict.testing.simulator.loop import Loop, Timer, Trace, Violation
 from replidict.testing.simulator.network import Event, Network, SimulatedHello, SimulatedTransport
-from replidict.threads import Call
 from replidict.version import THIS
 
 # -- disk -------------------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ class SimulatedNode(RaftNode):
 
 
 LONGEST_PAUSE = 1.0
-"""The maximum time between two steps, in seconds, as in the real `Ticker`."""
+"""The maximum time between two steps, in seconds, as in the real `CopyThread`."""
 
 SPIN = 20
 """If a node has run this many steps in a row without any effect, its next steps are delayed."""
@@ -364,7 +364,7 @@ class Machine:
         self.node.feature_level.release = self.release
         cluster.observer.started(self)
         try:
-            if self._store.members.excludes(self._store.identity):  # as in `server.open_node`
+            if self._store.members.excludes(self._store.identity):  # as in `server.node_runner`
                 raise removed(self.address)
             self.node.recover()
             cluster.observer.stepped(self)

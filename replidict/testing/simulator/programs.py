@@ -18,13 +18,13 @@ from replidict.aio.async_dict import AsyncDict
 from replidict.aio.waiting import Driver, Inbox, TaskWaiter
 from replidict.api.core import DictCore
 from replidict.api.replicated_dict import ReplicatedDict
+from replidict.copy.calls import Prepared
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.waiting import Steps
 from replidict.errors import ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
-from replidict.node.calls import Prepared
-from replidict.node.local_node import LocalNode
 from replidict.node.raft_node import RaftNode
-from replidict.node.waiting import Steps
 from replidict.status import Status
 from replidict.testing.simulator.loop import Loop, Trace, Violation
 from replidict.testing.simulator.machine import Machine
@@ -42,15 +42,15 @@ def _not_simulated(*arguments: object, **named: object) -> NoReturn:
     raise RuntimeError("members, backups and the end of a node are not simulated: a workload reads, writes and waits")
 
 
-class _SimulatedHost:
-    """The `Host` of a simulated node. It supports only what plain reads and coroutines need."""
+class _SimulatedRunner:
+    """The `Runner` of a simulated node. It supports only what plain reads and coroutines need."""
 
     def __init__(self, node: RaftNode) -> None:
-        self.node, self.address = node, node.engine.address
+        self.copy, self.address = node, node.engine.address
 
     def status(self) -> Status:
         """Return the status of the node."""
-        return self.node.status()
+        return self.copy.status()
 
     def _unsupported(self) -> NoReturn:
         _not_simulated()
@@ -74,7 +74,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     """
 
     def __init__(self, node: RaftNode) -> None:
-        self._use(_SimulatedCore(_SimulatedHost(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
+        self._use(_SimulatedCore(_SimulatedRunner(node), DEFAULT_CODEC, node.engine.state.options, TIMEOUT))
 
     set = submit = transaction = transact = lease = lock = semaphore = run_as_leader = watch = _waits
     barrier = wait_ready = members = add_peer = remove_peer = transfer_leadership = backup = close = _waits
@@ -86,13 +86,13 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
 
     @override
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {len(self)} keys on {self._host.address}>"
+        return f"<{type(self).__name__} of {len(self)} keys on {self._runner.address}>"
 
 
 class _TracingWaiter(TaskWaiter):
     """Records each write of a program, and its result, in the trace."""
 
-    def __init__(self, node: LocalNode, inbox: Inbox, note: Callable[[str, str], None]) -> None:
+    def __init__(self, node: DictCopy, inbox: Inbox, note: Callable[[str, str], None]) -> None:
         super().__init__(node, inbox)
         self._note = note
 
@@ -116,7 +116,7 @@ class _TracingDriver(Driver):
 
     @override
     def waiter(self) -> TaskWaiter:
-        return _TracingWaiter(self.core.node, self._inbox(), self._note)
+        return _TracingWaiter(self.core.copy, self._inbox(), self._note)
 
 
 def _described(operation: Any) -> str:

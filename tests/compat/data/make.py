@@ -87,7 +87,7 @@ def main() -> None:
             (root / "backup").mkdir()
             d.backup(root / "backup" / f"{replidict.__version__}.db")
             opened: Any = d
-            opened._host._automatic._take()
+            opened._runner._automatic._take()
         pack("closed", root / "closed")
         pack("backup", root / "backup")
         subprocess.run([sys.executable, __file__, str(root / "killed")], check=False)

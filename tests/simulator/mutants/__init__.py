@@ -15,7 +15,7 @@ E6   An older snapshot sets a follower back: `InstallSnapshot._already_in_log`.
 E7   A command that raises is applied twice, or stops every node: rule 2 of `machine.state_machine`.
 E8   Several members can change at once, and changes are forgotten after a restart: `raft.reconfiguration`.
 E9   A deposed leader considers itself the leader for 30 s: rule 6 of `Elections`.
-E10  Some callbacks are never called: rules 2 to 5 of `node.proposals`.
+E10  Some callbacks are never called: rules 2 to 5 of `copy.proposals`.
 E11  A command may be committed although its error is `LEADER_CHANGED`: there is no such answer.
 E12  Votes are counted, not voters, and a healthy leader is deposed: rules 3 to 5 of `Elections`.
 E13  Methods are identified by their position in a list: commands have tags that never change.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from replidict.node import proposals
+from replidict.copy import proposals
 from replidict.protocol.peer_messages import ConfirmLeader
 from replidict.raft.duplicates import Duplicates
 from replidict.raft.engine import Engine

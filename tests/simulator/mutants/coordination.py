@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from replidict.copy import leases, locks
 from replidict.machine import commands as cmd
 from replidict.machine import locks as machine_locks
 from replidict.machine import state_machine
 from replidict.machine.state_machine import StateMachine
-from replidict.node import leases, locks
 from replidict.node.cluster_clock import ClockKeeper
 from tests.simulator import coordination_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant
@@ -109,7 +109,7 @@ def a_renewal_counts_from_when_it_was_sent() -> Replacements:
     trusts a lock that somebody else has."""
 
     def acknowledged(self: leases.HeldLeases, lease: leases.HeldLease, sent: float) -> None:
-        original(self, lease, self._engine.clock())
+        original(self, lease, self._consensus.clock())
 
     original = leases.HeldLeases.acknowledged
     yield leases.HeldLeases, "acknowledged", acknowledged

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest import mock
 
-from replidict.node import reads
+from replidict.copy import reads
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol.peer_messages import AppendEntries, ConfirmLeader, ReadIndexReply, ReadIndexRequest, VoteReply
 from replidict.raft import elections, outbox, read_index, replication

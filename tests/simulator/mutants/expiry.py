@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from replidict.copy.leases import HeldLeases
+from replidict.copy.reads import Reads
 from replidict.machine.coordination import CoordinationState
 from replidict.machine.state_machine import StateMachine
 from replidict.node.cluster_clock import ClockKeeper
-from replidict.node.leases import HeldLeases
-from replidict.node.reads import Reads
 from replidict.storage.last_run import LastRun
 from tests.simulator import expiry_scenarios as scenarios
 from tests.simulator.mutants.mutant import Replacements, mutant

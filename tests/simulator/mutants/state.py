@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
+from replidict.copy import proposals
 from replidict.machine import commands as cmd
 from replidict.machine import state_machine as module
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, Session
 from replidict.machine.state_machine import StateMachine
-from replidict.node import proposals
 from replidict.node.raft_node import RaftNode
 from replidict.raft.digest_comparison import DigestComparison
 from replidict.raft.engine import Engine
@@ -173,8 +173,8 @@ def answer_when_applied_here() -> Replacements:
 
     def on_outcome(self: proposals.Proposals, outcome: Outcome) -> None:
         for other in everybody:
-            assert isinstance(other._engine, Engine)
-            wire = other._engine.transport
+            assert isinstance(other._consensus, Engine)
+            wire = other._consensus.transport
             assert isinstance(wire, SimulatedTransport)
             if not wire._destroyed:
                 original(other, outcome)

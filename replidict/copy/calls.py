@@ -1,0 +1,135 @@
+"""Writes and linearizable reads as a caller sees them: how they are submitted, and their errors after a timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.proposals import Write
+from replidict.copy.reads import Read
+from replidict.errors import NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, raise_copy
+from replidict.machine import commands as cmd
+from replidict.machine.codec import encode_key
+from replidict.runtime.pauses import blame_pause
+
+
+class Prepared(msgspec.Struct, frozen=True, gc=False):
+    """An operation, its approximate size in bytes, and an operation to apply right before it (see `Write`)."""
+
+    operation: cmd.Operation
+    size: int
+    before: cmd.Operation | None = None
+
+
+NO_REVISION = 0
+"""No value ever has this revision, because revisions start at 1."""
+
+
+NOTHING = Prepared(cmd.Remove(encode_key(None), NO_REVISION), 1)
+"""A write that changes nothing."""
+
+
+def rounded(seconds: float) -> str:
+    """Format a number of seconds for an error message."""
+    return f"{float(f'{seconds:.3g}'):g}"
+
+
+def is_current(copy: DictCopy) -> bool:
+    """Whether this node already knows, without asking others, that its copy includes every acknowledged write and no
+    key that has expired."""
+    if copy.failure is not None:
+        raise_copy(copy.failure)
+    if copy.proposals.doubt is not copy.proposals.settled:
+        return False
+    replicated = copy.machine.coordination.clock
+    if replicated.deadlines and replicated.is_due(copy.cluster_clock.now()):
+        return False
+    consensus = copy.consensus
+    commit_index = consensus.state.commit_index
+    return consensus.clock() < consensus.read_index.lease_until and consensus.state.last_applied >= commit_index
+
+
+def is_recent(copy: DictCopy, max_staleness: float) -> bool:
+    """Whether the node's copy is known to include every write acknowledged at least `max_staleness` seconds ago."""
+    return copy.consensus.clock() - copy.consensus.read_index.fresh_as_of <= max_staleness
+
+
+def why_unanswered(copy: DictCopy, seconds: float) -> str:
+    """Explain why a request has had no answer within `seconds`, and what to do about it."""
+    pause = blame_pause(seconds, "timeout=")
+    return pause or f"no majority of the cluster could be reached in time. Check {copy.needed}"
+
+
+def not_current(copy: DictCopy, seconds: float) -> ReadTimeout:
+    """Return the error for a read that was not confirmed by a majority in time."""
+    if not seconds:  # for instance, because `transact` has spent its whole timeout on retries
+        return ReadTimeout("no time was left to ask a majority whether this node is up to date: allow more time")
+    if pause := blame_pause(seconds, "timeout="):
+        return ReadTimeout(f"this read was not confirmed to be up to date within {rounded(seconds)} s: {pause}")
+    return ReadTimeout(
+        f"no majority of the cluster confirmed within {rounded(seconds)} s that this node is up to date: check "
+        f"{copy.needed}. Until then, only plain reads of this node's own copy work"
+    )
+
+
+def still_expiring(seconds: float) -> ReadTimeout:
+    """Return the error for a read that was confirmed, but has waited too long for overdue keys to be removed."""
+    return ReadTimeout(
+        f"so many keys or leases have expired at once that they were not all removed within {rounded(seconds)} s: try "
+        "again, allow more time, or read this node's own copy"
+    )
+
+
+def submit_read(copy: DictCopy, done: Callable[[], object], seconds: float, applied: bool = False) -> Read:
+    """Submit a linearizable read whose caller waits for up to `seconds`. `applied` has the same meaning as for
+    `Read`.
+
+    If callers in this process have given up on writes that may still be applied, the read first waits for a write that
+    changes nothing. The writes of a process are applied in order, so by then each abandoned write either has been
+    applied or never will be.
+    """
+    read, proposals = Read(done, applied), copy.proposals
+    doubt = proposals.doubt
+    if doubt is proposals.settled:
+        copy.reads.submit(read)
+        return read
+
+    def answered() -> None:
+        if isinstance(nothing.error, NotCommitted):
+            read.answer(nothing.error)
+        else:
+            proposals.settled = doubt
+            copy.reads.submit(read)
+
+    nothing = Write(NOTHING.operation, NOTHING.size, answered)
+    proposals.submit(nothing)
+    proposals.expire(nothing, seconds)
+    return read
+
+
+def given_up(copy: DictCopy, submitted: Write, seconds: float) -> ReplidictError:
+    """Give up on a write that was not answered within `seconds`, and return the error for its caller."""
+    if copy.proposals.give_up(submitted):
+        if submitted.level > copy.feature_level.current and copy.consensus.state.leader is not None:
+            return NotCommitted(copy.feature_level.why_not(submitted.level))
+        if pause := blame_pause(seconds, "timeout="):
+            return NotCommitted(
+                f"this write was not sent within {rounded(seconds)} s, so it is not applied and never will be: {pause}"
+            )
+        log = "" if copy.status().waiting_for else ", and see in the log of this node whether others refuse it"
+        return NotCommitted(
+            f"no leader could be reached within {rounded(seconds)} s, so this write was not sent to anyone: it is not "
+            f"applied and never will be. Check {copy.needed}{log}"
+        )
+    if pause := blame_pause(seconds, "timeout="):
+        return OutcomeUnknown(
+            f"this write was sent, but not confirmed within {rounded(seconds)} s: {pause}. The write may or may not be "
+            "applied. To find out, read from the same dict with linearizable=True, before you close it"
+        )
+    link = "" if copy.status().unreachable_leader is None else f". First check {copy.needed}"
+    return OutcomeUnknown(
+        f"this write was sent, but no majority confirmed it within {rounded(seconds)} s: it may or may not be "
+        f"applied. To find out, read from the same dict with linearizable=True, before you close it{link}"
+    )

@@ -1,0 +1,320 @@
+"""`DictCopy`, the base class of all copies of the dict, and the thread that runs a copy."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from threading import get_ident
+from typing import Any, TypeVar
+
+from replidict.copy.interfaces import ClusterTime, Consensus, Level
+from replidict.copy.leases import HeldLeases
+from replidict.copy.locks import LockRequests
+from replidict.copy.proposals import Proposals
+from replidict.copy.reads import Reads
+from replidict.copy.statistics import Statistics
+from replidict.copy.watch_history import History
+from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, raise_copy, waits_for_itself
+from replidict.machine.outcomes import Changes, Outcome
+from replidict.machine.state_machine import StateMachine
+from replidict.options import Options
+from replidict.runtime.gil_monitor import GilMonitor
+from replidict.runtime.threads import Call, WaitLock, acquire, in_node_thread
+from replidict.runtime.watchdog import Stuck
+from replidict.status import LockInfo, Status
+
+# -- postponed wakeups ------------------------------------------------------------------------------------------------
+#
+# Delays wake-ups until the end of a step, so that a caller that gets several answers is woken only once.
+
+
+class StepEnd:
+    """Calls that are delayed until the end of a node's step. Any thread may use `call`, but only the node's thread may
+    use the rest."""
+
+    def __init__(self) -> None:
+        self.stepping: int | None = None
+        """The id of the thread that is running a step, or None. A step sets this when it begins, and calls `end` when
+        it is over."""
+        self._waiting: deque[Callable[[], object]] = deque()
+
+    def call(self, function: Callable[[], object]) -> None:
+        """Call a function immediately or, if the calling thread is in a step, at the end of that step. The function
+        must not block or raise an exception."""
+        if self.stepping == get_ident():
+            self._waiting.append(function)
+        else:
+            function()
+
+    def end(self) -> None:
+        """End a step: make the delayed calls."""
+        # Reset this first, so that calls made during the loop, for instance by a finalizer, are not delayed.
+        self.stepping = None
+        while self._waiting:
+            self._waiting.popleft()()
+
+
+# -- local node -------------------------------------------------------------------------------------------------------
+#
+# `DictCopy` has what every copy of the dict needs for writes, reads, leases, locks and watches.
+#
+# It has two subclasses. A `RaftNode` is a member of the cluster. An `RemoteCopy` belongs to a process that uses
+# another process's member. Both apply the same log to the same kind of state machine, but they get the log from
+# different places.
+
+
+OF_PARENT = "it belongs to the process that this one was forked from"
+
+STUCK_POLL = 0.25
+"""How often a thread that waits for the node's thread checks whether that is stuck, in seconds."""
+
+Returned = TypeVar("Returned")
+
+
+class DictCopy(ABC):
+    """The base class of all copies of the dict. Each copy is run by one thread."""
+
+    cluster_clock: ClusterTime
+    feature_level: Level
+
+    wait: Callable[[threading.Lock, bool, float], bool] = staticmethod(acquire)
+    """Waits for a lock. Takes the lock and the arguments of `Lock.acquire`. Test clusters replace this function and
+    `clock` to skip time."""
+
+    clock: Callable[[], float]
+    """The clock that callers use for their timeouts, in seconds."""
+
+    timeout = 10.0
+    """How long a plain read waits for the copy to become readable, in seconds."""
+
+    def __init__(
+        self, machine: StateMachine, consensus: Consensus, level: Level, options: Options, wake: Callable[[], None]
+    ) -> None:
+        self.machine, self.consensus, self.clock = machine, consensus, consensus.clock
+        self.history = History(machine, options.history_entries, options.history_bytes)
+        self.statistics = Statistics(consensus.clock)
+        self.proposals = Proposals(consensus, options, wake, level, self.statistics)
+        self.reads = Reads(consensus, machine.coordination, wake)
+        self.gil = gil = GilMonitor(options.switch_interval)
+        self.leases = HeldLeases(consensus, machine, self.proposals, lambda: gil.wait)
+        self.locks = LockRequests(consensus, machine, self.proposals, self.leases)
+        self.step_end = StepEnd()
+        self.failure: ReplidictError | None = None
+        self.read_only: StorageError | None = None
+        """The error that writes raise since the node's files were lost, or None."""
+        self.stuck: Stuck | None = None
+        self._wake = wake
+        self._calls: deque[Call[Any]] = deque()
+        self._held_calls: deque[Call[Any]] = deque()  # calls that wait until the copy may be read
+        self.is_readable = True
+        """Whether the copy may be read. False while the copy may be older than data that readers have already seen."""
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def call(
+        self, function: Callable[[], Returned], done: Callable[[], object] | None = None, *, reads: bool = False
+    ) -> Call[Returned]:
+        """Have the node's thread run a function at the beginning of its next step. Any thread may call this.
+
+        If the function raises `StorageError` or `RemovedError`, that also stops the node. When a node stops, it refuses
+        all calls that have not begun. `done` is called when the call has ended, usually by the node's thread. With
+        `reads`, the function does not run until the copy may be read.
+        """
+        call = Call(function, done)
+        if reads and not self.is_readable:
+            self._held_calls.append(call)
+            if self.is_readable:  # check again, because `show_copy` sets `is_readable` before it empties the queue
+                self._release_calls()
+        else:
+            self._calls.append(call)
+        # Check after queueing, because `failure` is set before the queued calls are refused.
+        if self.failure is not None and call.withdraw():
+            raise_copy(self.failure)
+        self._wake()
+        return call
+
+    def call_and_wait(self, function: Callable[[], Returned]) -> Returned:
+        """Run a function as `call` does, wait for it, and return its result. Raises `ReplidictError` if the calling
+        thread is a node's thread, or `StorageError` if the node's thread is stuck."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "nothing was done")
+        call = self.call(function)
+        while not call.wait(STUCK_POLL):
+            if (stuck := self.stuck) is not None and stuck.on != "process":
+                call.withdraw()
+                raise StorageError(f"this node has been stuck on its {stuck.on} for {stuck.seconds:.0f} s: see its log")
+        return call.result()
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the copy has yet to arrive from another process. Until it has, this process knows neither the node's
+        address nor its revision. A member loads its copy when it is opened."""
+        return False
+
+    def await_copy(self, seconds: float | None = None) -> None:
+        """Wait until the copy may be read, for at most `seconds`, or `timeout` by default.
+
+        Raises `ReplidictError` if the wait times out. If the node has stopped, raises the error that stopped it.
+        """
+        if not self.is_readable:
+            if in_node_thread():
+                raise waits_for_itself(ReplidictError, "this node's copy can't be read yet")
+            seconds = self.timeout if seconds is None else seconds
+            done = WaitLock()
+            done.acquire()
+            self.call(lambda: None, done.release, reads=True)
+            if not self.wait(done, True, seconds):
+                raise self.copy_timeout(seconds)
+        if self.failure is not None:
+            raise_copy(self.failure)
+
+    def look(self, function: Callable[[], Returned]) -> Returned:
+        """Wait until the copy may be read. Then run a function that reads it, in the same way as `call_and_wait`."""
+        self.await_copy()
+        return self.call_and_wait(function)
+
+    def lock_infos(self, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of one lock, or of all locks, as soon as the copy may be read. This doesn't wait for the
+        node's thread, because `AsyncDict` calls it in the event loop."""
+        self.await_copy()
+        return self.locks.infos(self.cluster_clock.now(), name)
+
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        """Return the error for a read that has waited too long for the copy."""
+        return ReadTimeout(
+            f"this node was killed, or lost power, and within {seconds:.3g} s no leader told it whether its copy is as "
+            f"new as what it showed before: check {self.needed}. A backup of this node, restored elsewhere, shows what "
+            "it surely has"
+        )
+
+    @abstractmethod
+    def status(self) -> Status:
+        """Return the status of this node, without waiting for the node's thread."""
+
+    @property
+    def needed(self) -> str:
+        """The part of an error message that says what to check if no leader can be reached."""
+        status = self.status()
+        missing = [peer for peer in status.peers if peer not in status.connected]
+        if status.waiting_for is not None:
+            return f"why {status.address} is not a member yet: it is waiting for {status.waiting_for}"
+        if status.unreachable_leader is not None:
+            return (
+                f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "
+                "down, although other members reach both"
+            )
+        # Members of releases before 0.4.0 don't report their leader.
+        if status.leader in (None, *missing) and 0 < 2 * len(missing) <= len(status.peers):
+            return (
+                f"the link between this node, {status.address}, and {' and '.join(missing)}: it is down, and that may "
+                "be the leader. Also check that a majority of the peers is running and reachable"
+            )
+        return "that a majority of the peers is running and reachable"
+
+    def _with_faults(self, status: Status) -> Status:
+        """Add to a status that the node is read-only or stuck."""
+        if self.read_only is not None:
+            status = replace(status, read_only=str(self.read_only))
+        if (stuck := self.stuck) is not None:
+            # The others have probably elected another leader by now.
+            role = "follower" if status.role in ("leader", "candidate") else status.role
+            status = replace(
+                status, role=role, is_leader=False, leader=None, stuck_on=stuck.on, stuck_seconds=stuck.seconds
+            )
+        return status
+
+    def fail_calls(self, failure: ReplidictError) -> None:
+        """Make every call and every read raise this error from now on."""
+        self.failure = failure
+        self.machine.withhold(partial(raise_copy, failure))
+        self.is_readable = True  # so that no reader waits any more
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def step(self) -> None:
+        """Do everything that is due. If this raises an exception, the node must be stopped."""
+
+    @abstractmethod
+    def idle_until(self) -> float:
+        """Return the time at which the next step is due, if nothing happens before then."""
+
+    @abstractmethod
+    def is_due(self, due: float) -> bool:
+        """Return whether a step is due. Called after polling for new messages. `due` is what `idle_until` last
+        returned."""
+
+    def has_new_calls(self) -> bool:
+        """Whether a write or a linearizable read has been under way since this method was last called."""
+        called = self.proposals.called or self.reads.called
+        if called:
+            self.proposals.called = self.reads.called = False
+        return called
+
+    def become_read_only(self, why: str) -> None:
+        """Fail all writes, linearizable reads and leases from now on, because the node's files were lost. Plain reads
+        continue."""
+        self.read_only = error = StorageError(why)
+        self.proposals.stop(error)
+        self.reads.stop(error)
+        self.leases.stop(why)
+
+    def withhold_copy(self) -> None:
+        """Make readers wait until `show_copy` is called."""
+        self.is_readable = False
+        self.machine.withhold(self._shown_copy)
+
+    def show_copy(self) -> None:
+        """Let readers use the copy."""
+        self.machine.reveal()
+        self.is_readable = True
+        self._release_calls()
+
+    def _shown_copy(self) -> dict[Any, Any]:
+        self.await_copy()
+        return self.machine.readable
+
+    def _release_calls(self) -> None:
+        while True:
+            try:
+                self._calls.append(self._held_calls.popleft())
+            except IndexError:
+                return
+
+    @abstractmethod
+    def stop(self, failure: ReplidictError) -> None:
+        """Stop the node: fail all waiting calls, and release files and sockets."""
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Answer the callers of an entry that was just applied."""
+        self.history.follow()  # first, because a caller may look for the change as soon as its write returns
+        self.proposals.on_outcome(outcome)
+
+    def on_snapshot_installed(self) -> None:
+        """Check everything that waits for a change, because the state was replaced by a snapshot."""
+        self.history.reset()
+        self.statistics.begin_at(self.machine.revision)
+        self.proposals.on_snapshot_installed()
+        self.leases.recheck_all()
+        self.locks.recheck_all()
+
+    def on_changes(self, changes: Changes) -> None:
+        """Tell this process's leases and lock requests what the applied entries have changed."""
+        self.leases.on_rows_changed(changes.system_rows)
+        self.locks.on_requests_changed(changes.requests)
+
+    def _answer_calls(self) -> None:
+        # Only the calls queued so far: new ones could keep this loop running for ever.
+        for _ in range(len(self._calls)):
+            error = self._calls.popleft().run()
+            if isinstance(error, StorageError | RemovedError) or not isinstance(error, Exception | None):
+                raise error
+
+    def _refuse_calls(self, failure: ReplidictError) -> None:
+        self._release_calls()
+        while self._calls:
+            self._calls.popleft().refuse(failure)

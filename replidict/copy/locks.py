@@ -1,0 +1,467 @@
+"""Sends one process's requests for locks and jobs, and notices when a lock or job is granted or lost.
+
+Rules:
+
+1. Each request is written to the log only once. From the log entries that it applies, this node learns whether the
+   lock was granted or lost. So nothing needs to poll, and a change to a lock wakes only the callers that have
+   requested this lock.
+2. Withdrawing a request removes it from the queue, or releases the lock if it has been granted in the meantime. The
+   withdrawal is retried until it is applied. When a process dies, its requests end with its lease.
+3. A lock is held only as long as its lease. A lost lock stays lost.
+4. As with leases, there is no `threading.Lock`: a request ends when it is removed from the dict `_requests`.
+5. `release` first submits the command that releases the lock, and then removes the request from the dict. If Ctrl-C
+   interrupts it between these two steps, the program can call `release` again: a second command has no effect. If the
+   program doesn't call it again, `step` releases the lock once the `Held` is garbage-collected.
+   `LockRequest.releases` shows whether a lock that is no longer held was released or lost.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable
+from enum import Enum
+from types import MethodType
+from typing import Any, NamedTuple
+
+import msgspec
+from typing_extensions import override
+
+from replidict.copy.interfaces import Consensus
+from replidict.copy.key_ranges import PAUSES
+from replidict.copy.leases import REPEATED, HeldLease, HeldLeases, do_nothing
+from replidict.copy.proposals import Proposals, Write, result_of
+from replidict.errors import LeaseLost, LockLost, OutcomeUnknown, ReplidictError
+from replidict.machine import commands as cmd
+from replidict.machine.outcomes import Item
+from replidict.machine.queues import UNSEEN, key_of
+from replidict.machine.state_machine import StateMachine
+from replidict.runtime.gil import pause
+from replidict.runtime.logging_thread import Logger
+from replidict.runtime.pauses import blame_pause
+from replidict.runtime.threads import SetOnce, in_node_thread, start_program_thread
+from replidict.status import LockInfo
+
+logger = Logger(__name__)
+
+DROPPED = "the worker's Job object was garbage-collected before done() was called"
+"""The error of such a job."""
+
+
+class LockSpec(NamedTuple):
+    """What a request for a lock or permit asks for (see `commands.Acquire`). `ttl` is in seconds."""
+
+    name: str
+    ttl: float
+    shared: bool
+    permits: int
+    info: str
+
+    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
+        """Return the operation that makes the request, and its approximate size in bytes."""
+        operation = cmd.Acquire(self.name, request, lease, self.shared, self.permits, wait, holder, self.info)
+        return operation, 64 + len(self.name) + len(self.info) + len(holder)
+
+
+class JobSpec(NamedTuple):
+    """What a request for a job asks for. `name` is the prefix of the queue, and `ttl` is in seconds. For the limits,
+    see `commands.StartJob`."""
+
+    name: str
+    ttl: float
+    max_attempts: int = 0
+    limit_ms: int = 0
+
+    def operation(self, request: int, lease: int, wait: bool, holder: str) -> tuple[cmd.Operation, int]:
+        """Return the operation that makes the request, and its approximate size in bytes."""
+        if self.max_attempts or self.limit_ms:
+            limited = cmd.TakeLimitedJob(self.name, request, lease, wait, self.max_attempts, self.limit_ms)
+            return limited, 48 + len(self.name)
+        return cmd.TakeJob(self.name, request, lease, wait), 32 + len(self.name)
+
+
+class RequestState(Enum):
+    """The states of a request."""
+
+    ASKED = "not answered yet"
+    WAITING = "in line"
+    HELD = "granted"
+    REFUSED = "not free, and not allowed to wait"
+    OVER = "not in line, and does not hold"
+
+
+ASKED, WAITING, HELD, REFUSED, OVER = RequestState  # as constants, because looking up a member of an `Enum` is slow
+
+
+class _Owner(weakref.ref[object]):
+    """A weak reference to the object through which the program holds a lock. `number` identifies the request."""
+
+    __slots__ = ("number",)
+    number: int
+
+
+class LockRequest:
+    """One request for a lock. `woken` is called, usually by the node's thread, when the request has been answered, and
+    whenever its state changes later."""
+
+    lease: HeldLease
+    asked: Write
+    owner: _Owner | None = None
+    internal = False
+    """Whether this package has requested the lock for itself, so that losing it is of no concern to the program."""
+    what = "lock"
+    """What is requested, for error messages and the log."""
+    taken = "it was taken away with break_lock"
+    """The reason shown in error messages if the lock is lost while its lease is still valid."""
+
+    def __init__(self, name: str, number: int, woken: Callable[[], object]) -> None:
+        self.name, self.number, self.woken = name, number, woken
+        self.answer = ASKED  # the cluster's answer; set by the node's thread only
+        self.over = False
+        self.token = 0
+        self.why = ""
+        self.error: ReplidictError | None = None
+        """The error that ended the request, or None if the request may be retried."""
+        self.on_lost: list[Callable[[], object]] = []
+        self.releases: list[Write] = []
+        """The writes submitted to release this lock. There can be two, for instance if a signal handler interrupts
+        `release` and calls it again."""
+
+    @property
+    def lost(self) -> SetOnce:
+        """Set when the lock is lost. Created lazily, because most requests never need it."""
+        return vars(self).setdefault("lost", SetOnce())  # type: ignore[no-any-return]
+
+    @property
+    def state(self) -> RequestState:
+        """The state of the request, as this process sees it."""
+        return OVER if self.over else self.answer
+
+    def ending(self) -> cmd.Operation:
+        """Return the operation that ends the request."""
+        return cmd.ReleaseLock(self.name, self.number)
+
+    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
+        """Return two values: the token of this request, or None if it has not been granted; and whether the request is
+        waiting in the queue."""
+        lock = machine.coordination.locks.by_name.get(self.name)
+        ticket = None if lock is None else lock.holders.get(self.number)
+        return None if ticket is None else ticket.token, lock is not None and self.number in lock.queue
+
+
+class GivenJob(msgspec.Struct, frozen=True, gc=False):
+    """A job, as it was when its request was granted."""
+
+    number: int
+    key: str
+    item: Item
+    attempts: int
+
+
+class JobRequest(LockRequest):
+    """One request for a job from a queue."""
+
+    what = "job of the queue"
+    taken = "it was cancelled, ran out of time, or its key was changed"
+    finishing = False
+    """Set while the program finishes the job or gives it back, so that the end of the request does not count as a
+    loss."""
+    job: GivenJob | None = None
+    """The job, once the request is granted."""
+    seen = False
+    """Set when the program gets the job."""
+    failure: str | None = None
+    """Why the attempt did not succeed, if that is to be stored with the job."""
+    reserved = started = False
+    """Whether a job has been reserved for this request, and whether `StartJob` has been submitted for it."""
+
+    @override
+    def ending(self) -> cmd.Operation:
+        if self.failure is not None:
+            return cmd.EndAttempt(self.number, None, self.failure)
+        return cmd.GiveBackJob(self.number, None if self.seen else UNSEEN)
+
+    def starting(self) -> cmd.Operation:
+        """Return the operation that starts the reserved job."""
+        asked = self.asked.operation
+        assert isinstance(asked, cmd.TakeLimitedJob)
+        return cmd.StartJob(self.number, asked.max_attempts, asked.limit_ms)
+
+    @override
+    def lookup(self, machine: StateMachine) -> tuple[int | None, bool]:
+        queues = machine.coordination.queues
+        position = queues.held.get(self.number)
+        if position is None:
+            if self.number in queues.taken_away:
+                self.taken, self.finishing = queues.taken_away[self.number], False
+            return None, self.number in queues.waiting
+        if self.job is None:
+            job = queues.jobs[position]
+            if job.reserved:
+                self.reserved = True
+                return None, True
+            key = key_of(job.prefix, job.number)
+            self.job = GivenJob(job.number, key, machine.items[key], job.attempts)
+        return self.number, False
+
+
+def holder_at(address: str) -> str:
+    """Describe this process, which uses the node at `address`, for `LockInfo.holder`."""
+    return f"{address}, process {os.getpid()} on {socket.gethostname()}"
+
+
+class LockRequests:
+    """The lock requests of one process. Any thread may call the methods in the section "any thread". Only the node's
+    thread may call the others."""
+
+    def __init__(self, consensus: Consensus, machine: StateMachine, proposals: Proposals, leases: HeldLeases) -> None:
+        self._consensus, self._machine, self._proposals, self._leases = consensus, machine, proposals, leases
+        self._requests: dict[int, LockRequest] = {}
+        self.dropped: deque[_Owner] = deque()
+        """The owners that were garbage-collected before their locks were released."""
+        self.lines: dict[str, Any] = {}
+        """Maps the name of each lock to a `Line`: the transactions of this process that use the lock or are waiting for
+        it (see `api.transact`)."""
+        self.holder = holder_at(consensus.address)
+        """This process, as `LockInfo.holder` describes it."""
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def request(self, spec: LockSpec | JobSpec, woken: Callable[[], object]) -> LockRequest:
+        """Create a request without sending it. The caller must end it with `release` or `withdraw`."""
+        kind = JobRequest if type(spec) is JobSpec else LockRequest
+        return kind(spec.name, self._consensus.rng.getrandbits(62), woken)
+
+    def ask(self, request: LockRequest, spec: LockSpec | JobSpec, wait: bool) -> None:
+        """Send a request. If the lock is held, `wait` says whether to queue for it. If the node has stopped, raises the
+        error that stopped it."""
+        self._requests[request.number] = request
+        # `MethodType` binds one argument, like `partial`, but gives the garbage collector a third as many objects.
+        request.lease = self._leases.for_lock(spec.ttl, request.number, MethodType(self._lose, request))
+        operation, size = spec.operation(request.number, request.lease.id, wait, self.holder)
+        request.asked = write = Write(operation, size, MethodType(self._answered, request))
+        self._proposals.submit(write, is_call=not wait)
+
+    @property
+    def asked(self) -> bool:
+        """Whether this process holds or waits for any lock."""
+        return bool(self._requests)
+
+    def withdraw(self, request: LockRequest) -> None:
+        """Withdraw a request, whatever its state (rule 2)."""
+        if request.number in self._requests:
+            request.over = True
+            self._leases.submit_until_applied(request.ending())
+            self.forget(request)
+
+    def release(self, request: LockRequest, done: Callable[[], object]) -> Write | None:
+        """Release a lock. `done` is called when the release is applied. Returns None if the lock was already lost or
+        released."""
+        if request.number not in self._requests:
+            return None
+        request.over = True
+
+        def answered() -> None:
+            if isinstance(write.error, REPEATED):
+                self._leases.submit_until_applied(write.operation, done)
+            else:
+                done()
+
+        write = Write(request.ending(), 64, answered)
+        request.releases.append(write)
+        self._proposals.submit(write)
+        self.forget(request)
+        return write
+
+    def release_with(self, owner: object, request: LockRequest) -> None:
+        """Release a lock if the program drops `owner` without releasing it."""
+        # Unlike a finalizer, this callback runs no Python code, so Ctrl-C can't interrupt it.
+        reference = _Owner(owner, self.dropped.append)
+        reference.number, request.owner = request.number, reference
+
+    def log_unreleased(self, request: LockRequest, seconds: float) -> None:
+        """Log that a release was not applied within `seconds`."""
+        logger.warning(
+            "the %s %r is not released yet, because %s. It will be released as soon as possible. If this process ends "
+            "before, it stays held until its ttl is over",
+            request.what,
+            request.name,
+            blame_pause(seconds, "timeout=") or "no majority could be reached",
+        )
+
+    def check(self, request: LockRequest) -> None:
+        """Raise `LockLost` if the lock may already belong to another holder."""
+        if request.answer is HELD and not request.over:
+            try:
+                self._leases.check(request.lease)
+            except LeaseLost as error:
+                raise LockLost(f"the {request.what} {request.name!r} is lost: {error}") from None
+        elif request.lost.is_set():
+            raise LockLost(f"the {request.what} {request.name!r} is lost: {request.why}")
+        else:
+            raise LockLost(f"the {request.what} {request.name!r} was released")
+
+    def call_when_lost(self, request: LockRequest, callback: Callable[[], object]) -> None:
+        """Call `callback` once, in a separate thread, when the lock is lost (immediately if it is already lost)."""
+        request.on_lost.append(callback)
+        # Check after registering, because `_lose` sets `lost` before it calls the callbacks.
+        if request.lost.is_set():
+            _run_lost_callbacks(request)
+
+    def end_work(self, request: LockRequest) -> None:
+        """Signal a leader's task to stop, as if its lock had been lost. The lock stays held until it is released."""
+        if not request.lost.is_set():
+            request.why = "this candidate was stopped"
+            request.lost.set()
+
+    def abandon_work(self, request: LockRequest) -> None:
+        """Release the lock of a leader whose task has not stopped in time."""
+        if request.number in self._requests:
+            _run_lost_callbacks(request)
+            self.withdraw(request)
+
+    def forget(self, request: LockRequest, lost: str | None = None) -> bool:
+        """Forget a request that has ended. If its lock was lost, `lost` is the reason. Returns False if the request was
+        already forgotten."""
+        if self._requests.pop(request.number, None) is None:
+            return False
+        if lost is not None:
+            request.why = lost
+            request.lost.set()
+        request.over, request.owner = True, None
+        # There is no lease yet if `ask` was interrupted.
+        self._leases.drop_user(getattr(request, "lease", None), request.number)
+        return True
+
+    def _lose(self, request: LockRequest, why: str) -> None:
+        """Mark a lock as lost after its lease has ended or the cluster has dropped the request. `why` says which."""
+        was_held = request.state is HELD
+        if self.forget(request, why):
+            if was_held and not request.internal and (why == request.taken or request.lease.expired):
+                logger.warning("the %s %r is lost: %s", request.what, request.name, why)
+            _run_lost_callbacks(request)
+            request.woken()
+
+    def infos(self, now: int, name: str | None = None) -> tuple[LockInfo, ...]:
+        """Return the holders of the lock `name`, or of all locks in the cluster, sorted by the name of the lock and by
+        token. `now` is the cluster's time."""
+        offset = time.time() - now / 1000
+        locks = self._machine.coordination.locks.by_name
+        for _ in range(PAUSES):
+            records = [(each, locks.get(each)) for each in (sorted(locks) if name is None else [name])]
+            held = [(each, lock, list(lock.holders.values())) for each, lock in records if lock is not None]
+            if all(tickets for *_, tickets in held) or in_node_thread():
+                break
+            pause()  # the node's thread is in the middle of handing a lock to its next holder
+        return tuple(
+            LockInfo(each, ticket.holder, ticket.info, ticket.token, offset + ticket.since / 1000, len(lock.queue))
+            for each, lock, tickets in held
+            for ticket in tickets
+        )
+
+    # -- node's thread -------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Release locks whose `Held` was garbage-collected, and log a warning: the program may still rely on them."""
+        while self.dropped:
+            request = self._requests.get(self.dropped.popleft().number)
+            if request is not None:
+                logger.warning(
+                    "the %s %r was released, because nothing refers to it any more: keep the object that acquired it "
+                    "until it is released, or use `with`",
+                    request.what,
+                    request.name,
+                )
+                if isinstance(request, JobRequest) and request.seen and self._machine.level >= cmd.EndAttempt.level:
+                    request.failure = DROPPED
+                self.withdraw(request)
+
+    def _answered(self, request: LockRequest) -> None:
+        write = request.asked
+        write.done = do_nothing  # breaks a reference cycle
+        if request.over or request.answer is not ASKED:
+            return  # the caller has given up
+        try:
+            result = result_of(write)
+        except ReplidictError as error:
+            if isinstance(error, LeaseLost):
+                self._leases.expire(request.lease, "according to the log, it has ended")
+            elif isinstance(error, OutcomeUnknown):
+                self.withdraw(request)
+            else:
+                request.error = error
+            self.forget(request)
+            request.woken()
+            return
+        if type(write.operation) is cmd.Acquire:
+            self._leases.acknowledged(request.lease, write.since)
+        if result is False:
+            request.answer = REFUSED
+        elif result is None:
+            request.answer = WAITING
+        else:
+            assert isinstance(result, int)
+            request.token, request.answer = result, HELD
+        self._compare(request)  # a snapshot that was installed in the meantime may be newer than the answer
+        request.woken()
+
+    def on_requests_changed(self, numbers: Iterable[int]) -> None:
+        """Handle requests that the cluster has granted or ended. Those of other processes are ignored."""
+        if self._requests:
+            for request in filter(None, map(self._requests.get, numbers)):
+                self._compare(request)
+
+    def _compare(self, request: LockRequest) -> None:
+        """Update a request to match this node's state machine."""
+        state = request.answer
+        if request.over or (state is not HELD and state is not WAITING):
+            return
+        token, waits = request.lookup(self._machine)
+        if token is not None:
+            if state is WAITING:
+                request.token, request.answer = token, HELD
+                request.woken()
+        elif isinstance(request, JobRequest) and request.finishing:
+            self.forget(request)
+        elif state is HELD:
+            self._lose(request, request.taken)
+        elif not waits:
+            self._lose(request, "it is no longer in the queue")
+        elif isinstance(request, JobRequest) and request.reserved and not request.started:
+            request.started = True
+            self._leases.submit_until_applied(request.starting())
+
+    def recheck_all(self) -> None:
+        """Recheck all requests after a snapshot has been installed."""
+        for request in list(self._requests.values()):
+            self._compare(request)
+
+    def abandon(self, why: str) -> None:
+        """Forget all requests in a forked child, because they belong to the parent."""
+        for request in list(self._requests.values()):
+            self.forget(request, why)
+
+
+def _run_lost_callbacks(request: LockRequest) -> None:
+    """Run the callbacks of a lost lock in a separate thread."""
+
+    def run() -> None:
+        while True:
+            try:
+                callback = request.on_lost.pop(0)
+            except IndexError:
+                return
+            try:
+                callback()
+            except Exception:
+                logger.exception("a callback for the loss of the lock %r failed", request.name)
+
+    if not request.on_lost:
+        return
+    try:
+        start_program_thread(run, f"lost lock {request.name}", daemon=True)
+    except RuntimeError:
+        logger.exception("can't report that the lock %r is lost: no thread could be started", request.name)

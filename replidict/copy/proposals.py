@@ -1,0 +1,496 @@
+"""Sends writes to the leader as commands for the log, and makes sure that none is applied twice (Raft 8, thesis 6.3).
+
+Rules:
+
+1. Writes that are waiting are sent together, in order, as one batch. Up to `WINDOW` batches are in flight. Each costs a
+   commit on every node, so another batch is sent only when at least as many writes are queued as are in flight.
+2. A batch has a sequence number in this process's session. Until the batch is applied on this node, it is resent as is
+   whenever the leader or the connection to the leader changes. The state machine applies it only once, and keeps the
+   results.
+3. A write is answered when its batch is applied on this node, so that a read on this node sees it.
+4. A write that was never sent is certainly not applied, and raises `NotCommitted`. Any other write without an answer
+   raises `OutcomeUnknown`.
+5. If all callers have given up by the time their batch is sent or resent, an empty batch with the same sequence number
+   is sent instead. Once this empty batch is applied, the original either was applied earlier or never will be. This
+   quickly settles whether the writes take effect.
+6. While the disks are full, a write that stores a value is refused (see `raft.state`). Other writes, such as deletes,
+   are still accepted.
+7. A write that needs a higher feature level than the cluster has is not added to a batch. It either waits for the level
+   to rise or is refused.
+8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
+   result, an empty batch acknowledges it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from typing import get_args
+
+import msgspec
+
+from replidict.copy.interfaces import Consensus, Level
+from replidict.copy.statistics import Statistics
+from replidict.errors import (
+    DiskFull,
+    EncodingError,
+    LeaseLost,
+    LockLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    StorageError,
+    raise_copy,
+)
+from replidict.machine import commands as cmd
+from replidict.machine.codec import LABEL, LARGE, encode_large
+from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
+from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
+from replidict.options import Options
+
+WINDOW = 4
+"""The maximum number of batches in flight."""
+
+RETRY_AFTER = 10
+"""A batch is sent again after this many election timeouts, even if nothing seems to have changed."""
+
+SLOWEST_LINE = 10_000
+"""A large batch also gets the time that it takes to send at this many bytes per second. It may still be on its way, and
+a second copy would only clog the line."""
+
+ROOM_WAIT_HEARTBEATS = 4
+"""How long a write waits for free disk space, in heartbeats. After a delete, the members may still report a full disk
+for that long."""
+
+LARGE_RESULT = 64 * 1024
+"""Results up to this size, in bytes, stay on all nodes until the next write acknowledges them."""
+
+REFUSALS: dict[str, type[ReplidictError]] = {error.__name__: error for error in (LeaseLost, LockLost)}
+"""The errors with which the state machine refuses an operation that was valid when it was sent."""
+
+
+_CHECKED = {cmd.TakeJob, cmd.FinishJob, *(kind for kind in get_args(cmd.Operation) if kind.level == 1)}
+"""Frequent operations whose callers check all arguments themselves."""
+
+
+class Write:
+    """A write that is queued, in flight or answered. The node's thread sets `result` or `error`, and then calls `done`.
+
+    `before` is an optional operation that is applied right before this one, in the same batch. The caller then gets the
+    result of `before` instead of this write's own.
+    """
+
+    __slots__ = (
+        "abandoned", "answered", "before", "done", "error", "level", "operation", "result", "sent", "since", "size",
+    )  # fmt: skip
+
+    def __init__(
+        self, operation: cmd.Operation, size: int, done: Callable[[], object], before: cmd.Operation | None = None
+    ) -> None:
+        self.operation, self.size, self.done = operation, size, done
+        self.level = operation.level
+        if type(operation) not in _CHECKED:
+            cmd.check(operation)
+            self.level = operation.needed_level()
+        self.result: cmd.Result = None
+        self.error: ReplidictError | None = None
+        self.sent = self.answered = False
+        self.since = 0.0
+        self.abandoned = False
+        self.before: Write | None = None
+        if before is not None:
+            self.before = Write(before, 0, lambda: None)
+            self.before.abandoned = True  # nobody waits for it, and it is never queued
+
+
+def result_of(answered: Write) -> cmd.Result:
+    """Return the result of a write that is done, or raise its error."""
+    if answered.error is not None:
+        raise_copy(answered.error)
+    if isinstance(answered.result, str):
+        name, _, why = answered.result.partition(": ")
+        if name in REFUSALS:
+            raise REFUSALS[name](f"{why}: this write changed nothing")
+        raise ReplidictError(f"this write could not be performed, and changed nothing: {answered.result}")
+    return answered.result if answered.before is None else answered.before.result
+
+
+def _too_large(size: int) -> str:
+    return (
+        f"this write was not applied: it was sent in a command of {size} bytes, which is more than the node accepts. "
+        "Write less at once, or give all nodes, and all programs that share one, the same Options(max_value_bytes=..., "
+        "max_command_bytes=...)"
+    )
+
+
+class _Batch(msgspec.Struct, eq=False):
+    sequence: int
+    writes: list[Write]
+    command: bytes
+    sent_by: object = None  # the route over which it was last sent
+    sent_at: float = 0.0
+    snapshots: int = 0  # how many snapshots this node had installed before the batch was first sent
+
+
+class Proposals:
+    """The writes of one process. Any thread may use `submit`, `give_up`, `detach`, `expire`, `busy`, `doubt` and
+    `settled`. The rest is for the node's thread."""
+
+    def __init__(
+        self, consensus: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
+    ) -> None:
+        self._consensus, self._options, self._wake = consensus, options, wake
+        self._level, self._statistics = level, statistics
+        self._queue: deque[Write] = deque()
+        self._left: list[tuple[float, int, Write]] = []  # detached writes: a heap ordered by deadline
+        self._leaving = count()
+        self._in_flight: dict[int, _Batch] = {}
+        self._sequence = 0
+        self._session: int | None = None
+        self._nonce: bytes | None = None
+        self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
+        self._snapshots = 0
+        self._failure: ReplidictError | None = None
+        self.waiting = False
+        """Set when `step` may be able to send writes."""
+        self.called = False
+        """Set by each write that `is_call`, and reset by `DictCopy.has_new_calls`."""
+        self.unsent = False
+        """Whether the node's next step must call `Proposals.step` even if there are no new writes."""
+        self.doubt = self.settled = object()
+        """`doubt` is set to a new object whenever a caller stops waiting for a write that may still be applied. Once
+        the outcome of all such writes is final, a read sets `settled` to that object."""
+        self.intercept: Callable[[Write], bool] | None = None
+        """For fault injection in tests: a function that is called with each write. If it returns True, it has answered
+        the write itself, and the write is not queued."""
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def submit(self, write: Write, *, first: bool = False, is_call: bool = True) -> None:
+        """Queue a write. With `first`, it goes to the front of the queue, ahead of the writes that are already waiting.
+        `is_call` is False for writes that are only part of waiting for a lock or keeping a lease. If the node has
+        stopped, raises the error that stopped it."""
+        write.since = self._consensus.clock()
+        if write.before is not None:
+            write.before.since = write.since
+        if self.intercept is not None and self.intercept(write):
+            return
+        if first:
+            self._queue.appendleft(write)
+        else:
+            self._queue.append(write)
+        # Check after queueing, because `stop` sets `_failure` before it refuses the queued writes.
+        if self._failure is not None and self._abandon(write):
+            raise_copy(self._failure)
+        # Set this only if necessary: without the GIL, threads that set the same attribute wait for each other.
+        if not self.waiting:
+            self.waiting = True
+        if is_call and not self.called:
+            self.called = True
+        self._wake()
+
+    def give_up(self, write: Write) -> bool:
+        """Give up on a write because its caller no longer waits for it. Returns True if the write was never sent, which
+        means that it will never be applied."""
+        if self._abandon(write):
+            return True
+        self.doubt = object()
+        return False
+
+    def _abandon(self, write: Write) -> bool:
+        # Set `abandoned` before reading `sent`. `_take_queued` sets `sent` before it reads `abandoned`, so at least one
+        # of the two threads sees what the other has set.
+        write.abandoned = True
+        try:
+            self._queue.remove(write)
+        except ValueError:
+            pass  # it was already sent, or refused because the node is stopping
+        return not write.sent
+
+    def detach(self, write: Write, seconds: float) -> None:
+        """Keep a write pending for at most `seconds`, although its caller no longer waits for it."""
+        self.doubt = object()
+        self.expire(write, seconds)
+
+    def expire(self, write: Write, seconds: float) -> None:
+        """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
+        heappush(self._left, (self._consensus.clock() + seconds, next(self._leaving), write))
+
+    @property
+    def busy(self) -> bool:
+        """Whether any write is queued or in flight, including those whose caller has given up."""
+        return bool(self._queue or self._in_flight)
+
+    @property
+    def keeps_large_result(self) -> bool:
+        """Whether all nodes still store a large result that no later write has acknowledged (rule 8)."""
+        sizes = [
+            len(each) if isinstance(each, bytes) else sum(map(len, each))
+            for each in self._unacknowledged
+            if isinstance(each, bytes | list)
+        ]
+        return sum(sizes) > LARGE_RESULT
+
+    # -- node's thread -------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Send new writes, and resend those that may have been lost."""
+        self.waiting = False  # reset it first: writes queued from now on set it again
+        if self._left:
+            self._expire_detached()
+        self.unsent = bool(self._queue or self._in_flight)
+        if not self.unsent:
+            if not self.keeps_large_result:
+                self._unacknowledged = []
+                return
+            self._begin_batch([])
+        route = self._consensus.forwarding.route()
+        if route is None:
+            return
+        if self._session is None and not self._in_flight:
+            self._nonce = self._consensus.rng.randbytes(16)
+            self._in_flight[0] = _Batch(0, [], cmd.encode(cmd.OpenSession(self._nonce)))
+        now = self._consensus.clock()
+        again = now - RETRY_AFTER * self._options.election_timeout
+        for batch in self._in_flight.values():
+            overdue = batch.sent_at + len(batch.command) / SLOWEST_LINE < again
+            if (batch.sent_by != route or overdue) and not self._send(batch, route, now):
+                return
+        while self._session is not None and self._queue and len(self._in_flight) < WINDOW:
+            if self._in_flight and len(self._queue) < sum([len(batch.writes) for batch in self._in_flight.values()]):
+                break  # rule 1
+            gathered = self._gather()
+            if gathered is None or not self._send(gathered, route, now):
+                return
+        self.unsent = bool(self._queue)
+
+    def _expire_detached(self) -> None:
+        """Give up on detached writes whose deadline has passed."""
+        now = self._consensus.clock()
+        while self._left:
+            first = heappop(self._left)  # pop instead of peeking: another thread may push an earlier deadline
+            deadline, _, write = first
+            if deadline > now and not write.answered:
+                heappush(self._left, first)
+                return
+            if not write.answered:
+                self._abandon(write)  # no need to update `doubt`: `detach` did, or the write is a no-op
+
+    def _gather(self) -> _Batch | None:
+        writes: list[Write] = []
+        while not writes:
+            writes, size = self._take_queued()
+            if not writes:
+                return None
+            try:
+                room = self._consensus.forwarding.has_room(size)
+                if not room:  # `size` also counts values that are only returned
+                    stored = sum(len(value) for write in writes for value in write.operation.stored_values())
+                    room = stored < size and self._consensus.forwarding.has_room(stored)
+            except BaseException:
+                self._put_back(writes)  # the node will stop, which refuses all queued writes
+                raise
+            if not room and any(write.operation.stored_values() for write in writes):
+                if self._waits_for_room(writes[0]):
+                    ahead = self._before_first_value(writes)
+                    self._put_back(writes[len(ahead) :])
+                    return self._begin_batch(ahead) if ahead else None
+                writes = self._without_values(writes)
+        return self._begin_batch(writes)
+
+    def _waits_for_room(self, write: Write) -> bool:
+        """Whether the disks may soon have room for this write, because keys were just deleted."""
+        forwarding = self._consensus.forwarding
+        seconds = 0.0 if forwarding.alone else ROOM_WAIT_HEARTBEATS * self._options.heartbeat
+        return forwarding.frees_room or self._consensus.clock() < write.since + seconds
+
+    @staticmethod
+    def _before_first_value(writes: list[Write]) -> list[Write]:
+        """Return the writes that need not wait for room, such as the renewal of a lease."""
+        first = next(number for number, write in enumerate(writes) if write.operation.stored_values())
+        return writes[: first - (writes[first].before is not None)]
+
+    def _begin_batch(self, writes: list[Write]) -> _Batch | None:
+        """Create the next batch. If memory runs out, refuse the writes instead."""
+        self._unacknowledged = []
+        self._sequence += 1
+        batch = _Batch(self._sequence, writes, b"", snapshots=self._snapshots)
+        # Add the batch before encoding it, so that the callers get an error if the node stops meanwhile.
+        self._in_flight[batch.sequence] = batch
+        try:
+            batch.command = self._encode(batch)
+        except MemoryError:
+            del self._in_flight[batch.sequence]
+            self._sequence -= 1
+            self._refuse(writes, NotCommitted("this process has no memory left for this write: it is not applied"))
+            return None
+        return batch
+
+    def _take_queued(self) -> tuple[list[Write], int]:
+        """Take the writes for one batch from the queue, and return them with their size in bytes. Refuses those that
+        need a feature level that the cluster won't reach soon (rule 7)."""
+        writes: list[Write] = []
+        size = level = 0
+        while self._queue:
+            try:
+                write = self._queue.popleft()
+            except IndexError:
+                break  # another thread has just removed the last write, in `give_up`
+            if write.level > 1:
+                level = level or self._level.current
+            too_new = write.level > (level or 1)
+            if too_new and not writes and (why := self._level.refusal(write.level)) is not None:
+                self._refuse([write], NotCommitted(why))
+                continue
+            if too_new or (writes and size + write.size > self._options.max_command_bytes):
+                self._queue.appendleft(write)
+                break
+            write.sent = True
+            if not write.abandoned:
+                if write.before is not None:
+                    writes.append(write.before)
+                writes.append(write)
+                size += write.size
+        return writes, size
+
+    def _put_back(self, writes: list[Write]) -> None:
+        for write in reversed(writes):
+            if not write.abandoned:
+                write.sent = False
+                self._queue.appendleft(write)
+
+    def _without_values(self, writes: list[Write]) -> list[Write]:
+        """Refuse writes that store a value, and return the others (rule 6)."""
+        others = []
+        for write in writes:
+            if write.operation.stored_values():
+                self._refuse([write], DiskFull(self._disk_full()))
+            else:
+                others.append(write)
+        return others
+
+    def _disk_full(self) -> str:
+        alone = self._consensus.forwarding.alone
+        return (
+            f"the disk{' of this copy is' if alone else 's of most members are'} full: this write was not applied. The "
+            "room that is left is for opening the node, reading and deleting. Delete keys, or make room on the disk, "
+            "then write again. Small keys share a page of the file with those that were added just before and after "
+            "them, so delete many of those together"
+        )
+
+    def _encode(self, batch: _Batch) -> bytes:
+        assert self._session is not None
+        acknowledged = next(iter(self._in_flight), batch.sequence) - 1
+        operations, size, timed = [], 0, False
+        for write in batch.writes:
+            operations.append(write.operation)
+            size += write.size
+            timed = timed or write.operation.needs_time()
+        kind = cmd.TimedBatch if timed else cmd.Batch
+        encode = cmd.encode if size < LARGE else encode_large
+        command = kind(self._session, batch.sequence, acknowledged, operations)
+        data = encode(command)
+        if self._level.current < LABEL_LEVEL and LABEL in data:  # an older member could not read a codec's labels
+            return encode(without_labels(command))
+        return data
+
+    def _send(self, batch: _Batch, route: object, now: float) -> bool:
+        if batch.writes and batch.writes[0].abandoned and all(write.abandoned for write in batch.writes):
+            batch.writes = []  # rule 5
+            batch.command = self._encode(batch)
+        if not self._consensus.forwarding.send(batch.command):
+            return False
+        batch.sent_by, batch.sent_at = route, now
+        return True
+
+    def on_outcome(self, outcome: Outcome) -> None:
+        """Handle the outcome of an entry that was applied on this node."""
+        if isinstance(outcome, BatchApplied):
+            if outcome.session == self._session:
+                self._on_batch(outcome)
+        elif isinstance(outcome, SessionOpened) and outcome.nonce == self._nonce and self._session is None:
+            del self._in_flight[0]
+            self._session, self._sequence = outcome.session, 0
+        if self._queue:  # there may be room in the window now
+            self.waiting = True
+
+    def _on_batch(self, outcome: BatchApplied) -> None:
+        batch = self._in_flight.get(outcome.sequence)
+        if batch is None:
+            return  # the batch was in the log twice, and was answered the first time
+        results = outcome.results
+        if results is Refusal.GAP:
+            batch.sent_by, self.waiting = None, True
+        elif results is Refusal.NO_SESSION:
+            self._session_ended()
+        elif isinstance(results, Refusal):
+            del self._in_flight[outcome.sequence]
+            self._refuse(batch.writes, OutcomeUnknown(f"the answer to this write is no longer known: {results.value}"))
+        else:
+            del self._in_flight[outcome.sequence]
+            if len(results) < len(batch.writes):
+                # The node has replaced the batch. Either other processes that share the node have filled the disk, and
+                # the operations that store values are missing (see `AttachedProcesses`), or the batch was too large,
+                # and all of them are missing (see `Forwarding`).
+                if results or not self._consensus.forwarding.has_room(self._options.max_frame_bytes):
+                    batch.writes = self._without_values(batch.writes)
+                if len(results) < len(batch.writes):
+                    self._refuse(batch.writes, EncodingError(_too_large(len(batch.command))))
+                    return
+            if batch.writes:
+                self._statistics.count(len(batch.writes), batch.writes[0].since)
+            self._unacknowledged += results
+            for write, result in zip(batch.writes, results, strict=False):
+                write.result, write.answered = result, True
+                write.done()
+
+    def _session_ended(self) -> None:
+        """Start a new session after the current one has been evicted as the least recently used.
+
+        If this node has not installed a snapshot since it first sent a batch, it has seen every log entry since then.
+        So if the batch has no answer, it was not applied and never will be, and its writes are sent again in the new
+        session.
+        """
+        batches = list(self._in_flight.values())
+        self._in_flight.clear()
+        self._session = self._nonce = None
+        self._unacknowledged = []
+        for batch in reversed(batches):
+            if batch.snapshots != self._snapshots:
+                self._refuse(batch.writes, OutcomeUnknown("the session of this write ended before its answer came"))
+                continue
+            self._put_back(batch.writes)
+
+    def on_snapshot_installed(self) -> None:
+        """Mark all in-flight batches for resending. Some may have been applied already, but the snapshot has replaced
+        the log entries from which this node would have learned their results."""
+        self._snapshots += 1
+        self.unsent = True
+        for batch in self._in_flight.values():
+            batch.sent_by = None
+
+    def _refuse(self, writes: list[Write], error: ReplidictError) -> None:
+        for write in writes:
+            write.error, write.answered = error, True
+            write.done()
+
+    def refuse(self, failure: ReplidictError) -> None:
+        """From now on, refuse each new write with this error."""
+        self._failure = failure
+
+    def stop(self, failure: ReplidictError) -> None:
+        """Fail all writes, because the node is stopping. Writes that were never sent get the error `failure`. Writes in
+        flight get an error saying that they may have been applied."""
+        self.refuse(failure)
+        kind = StorageError if isinstance(failure, StorageError) else OutcomeUnknown
+        unknown = kind(f"this write had been sent, and may or may not be applied: {failure}")
+        while self._queue:
+            try:
+                self._refuse([self._queue.popleft()], failure)
+            except IndexError:
+                break  # another thread has just removed the last write, in `give_up`
+        for batch in self._in_flight.values():
+            self._refuse(batch.writes, unknown)
+        self._in_flight.clear()

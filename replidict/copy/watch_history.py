@@ -1,0 +1,442 @@
+"""Keeps the most recent changes in memory for watches, and wakes the watchers affected by a new change."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
+
+from replidict.errors import HistoryLost
+from replidict.machine.equality import canonical_key
+from replidict.machine.outcomes import KeyChange, Removal
+from replidict.machine.state_machine import StateMachine
+from replidict.runtime.fork_hooks import process_id
+
+# -- watcher wakeups --------------------------------------------------------------------------------------------------
+#
+# An index of the watchers by key and prefix, so that a change wakes only the watchers that it affects.
+#
+# Rules:
+#
+# 1. However many watchers are waiting, a change costs one lookup by key, and one for each prefix length in use.
+# 2. When a watcher is woken, it is removed from the index until it is armed again. So a watcher that never reads costs
+#    nothing.
+# 3. There is no lock, because a signal handler or the garbage collector may arm or close a watcher at any moment.
+#    Arming and closing only append to a queue, and only the node's thread uses the index.
+
+
+@dataclass(frozen=True)
+class Interest:
+    """Which changes a watcher wants: changes to one key, changes to all str keys with a certain prefix, or all changes.
+
+    Keys are compared by their places (see `machine.equality`), so key equality works as in a `dict`.
+    """
+
+    key: frozenset[Hashable] | None = None
+    """The place of the key. It is in a set, so that `covers` compares places as a `dict` does: first by hash, and only
+    then with `==`."""
+
+    prefix: str | None = None
+
+    def covers(self, key: Hashable) -> bool:
+        """Whether the watcher wants changes to a key. `key` is the place of that key."""
+        if self.key is not None:
+            return key in self.key
+        return self.prefix is None or (type(key) is str and key.startswith(self.prefix))
+
+
+Cursors: TypeAlias = dict["Cursor", None]
+"""An ordered set, so that a simulation wakes its watchers in the same order each time."""
+
+
+@dataclass(eq=False, slots=True)
+class Waiters:
+    """The open cursors of one node, and an index of those that are waiting for changes."""
+
+    opened: Cursors = field(default_factory=dict)
+    queue: deque[Cursor] = field(default_factory=deque)
+    """Cursors that were armed or closed since the last call to `settle`."""
+    _of_all: dict[None, Cursors] = field(default_factory=dict)  # watchers of all changes; the only key is None
+    _of_key: dict[Hashable, Cursors] = field(default_factory=dict)
+    _of_prefix: dict[str, Cursors] = field(default_factory=dict)
+    _lengths: set[int] = field(default_factory=set)  # lengths of the prefixes in use; some may be out of date
+    _found: list[Cursor] = field(default_factory=list)
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def arm(self, waiter: Cursor) -> None:
+        """Register a cursor to be woken by the next matching change. The caller must then check for changes again, or
+        it may miss some."""
+        self.queue.append(waiter)
+
+    def wake_all(self) -> None:
+        """Wake all waiters, because the node has stopped."""
+        for waiter in list(self.opened):
+            waiter.wake()
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    def settle(self) -> None:
+        """Update the index with the waiters that were armed or closed."""
+        queue = self.queue
+        while queue:
+            waiter = queue.popleft()
+            groups, name = self._place(waiter.interest)
+            if not waiter.closed:
+                groups.setdefault(name, {})[waiter] = None
+            elif name in groups:
+                groups[name].pop(waiter, None)
+                if not groups[name]:
+                    del groups[name]
+        if len(self._lengths) > len(self._of_prefix):
+            self._lengths = {len(prefix) for prefix in self._of_prefix}
+
+    def _place(self, interest: Interest) -> tuple[dict[Any, Cursors], Hashable]:
+        if interest.key is not None:
+            (key,) = interest.key
+            return self._of_key, key
+        if interest.prefix is not None:
+            self._lengths.add(len(interest.prefix))
+            return self._of_prefix, interest.prefix
+        return self._of_all, None
+
+    def find(self, changes: Sequence[KeyChange], number: int) -> None:
+        """Find the waiters affected by these changes. `number` identifies the piece that contains the changes, and that
+        piece is already visible to readers."""
+        if self._of_all:
+            self._mark(self._of_all.pop(None), number)
+        unconcerned = self._unconcerned_by(changes) if type(changes) is Removal else 0
+        for change in changes:
+            if len(self._of_key) + len(self._of_prefix) == unconcerned:
+                return
+            key = canonical_key(change.key)
+            if self._of_key and key in self._of_key:
+                self._mark(self._of_key.pop(key), number)
+            if self._of_prefix and type(key) is str:
+                for length in self._lengths:
+                    if key[:length] in self._of_prefix:
+                        self._mark(self._of_prefix.pop(key[:length]), number)
+
+    def _unconcerned_by(self, removal: Removal) -> int:
+        """Count the watched keys and prefixes that a removal can't affect. Returns 0 if it is faster to check the
+        removed keys one by one."""
+        if len(removal) <= len(self._of_key) + len(self._of_prefix) or not (prefix := removal.prefix):
+            return 0
+        keys = sum(type(key) is not str or not key.startswith(prefix) for key in self._of_key)
+        return keys + sum(not (each.startswith(prefix) or prefix.startswith(each)) for each in self._of_prefix)
+
+    def find_all(self, number: int) -> None:
+        """Select all waiters after changes have been dropped. `number` is the number of the missing piece."""
+        for groups in (self._of_all, self._of_key, self._of_prefix):
+            for waiting in groups.values():
+                self._mark(waiting, number)
+            groups.clear()
+
+    def _mark(self, waiting: Cursors, number: int) -> None:
+        for waiter in waiting:
+            if waiter.first is None:
+                waiter.first = number
+        self._found += waiting
+
+    def wake(self) -> None:
+        """Wake the waiters that `find` and `find_all` have found."""
+        if self._found:
+            found, self._found = self._found, []
+            for waiter in found:
+                waiter.wake()
+
+
+# -- watch history ----------------------------------------------------------------------------------------------------
+#
+# The most recent changes of a node's dict, in memory, and the cursors that read them.
+#
+# Rules:
+#
+# 1. The node's thread writes and any thread reads, without a lock. Each step is one atomic operation on a `dict`, a
+#    `deque` or an attribute, and the steps are ordered so that readers never get wrong results.
+# 2. Changes that were applied together form a piece. The changes of one operation are never split across pieces. When
+#    the history is full, the oldest piece is dropped. `oldest` is updated just before, so a reader that finds a piece
+#    missing knows why. Dropping takes time, so after a mass deletion, the next few writes drop the excess.
+# 3. A cursor arms its waiter first and then looks for changes. The node's thread adds changes first and then looks for
+#    waiters. So no change is missed.
+# 4. A cursor raises `HistoryLost` only if a dropped change is, or might be, relevant to its watcher.
+
+
+PIECE_BYTES = 180
+CHANGE_BYTES = 180
+"""The memory that Python needs for a piece, and for each change in it, in bytes. Keys and values are not included."""
+
+DROP_AT_ONCE = 2_000
+"""Roughly how many old changes one call may drop, so that a mass deletion doesn't delay writes (rule 2). Other writes
+may also drop twice as many changes as they add. There is no such limit while the old changes take too many bytes."""
+
+
+class _Piece(msgspec.Struct, gc=False):
+    """Changes that were applied together, and their size in memory."""
+
+    changes: Sequence[KeyChange]
+    bytes: int
+
+
+class History:
+    """The most recent changes of one node, as many as the limits allow."""
+
+    def __init__(self, machine: StateMachine, most_entries: int, most_bytes: int) -> None:
+        """The history is empty at first, and begins after the current revision of `machine`."""
+        self.oldest = self.newest = self.announced = machine.revision
+        """Three revisions. The history contains the changes after `oldest`, up to and including `newest`. All watchers
+        affected by changes up to `announced` have been woken, or will be at the end of this step."""
+        self.waiters = Waiters()
+        self._machine = machine
+        self._most_entries, self._most_bytes = most_entries, most_bytes
+        self._pieces: dict[int, _Piece] = {}  # by number
+        self._first = self.end = 0  # the numbers of the oldest piece and of the next one to add
+        self._entries = self._bytes = 0
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    def watchers(self) -> int:
+        """The number of open watches."""
+        return len(self.waiters.opened)
+
+    def piece(self, number: int) -> Sequence[KeyChange]:
+        """Return the changes of the piece with this number. There are none if the piece was dropped. The number must be
+        below `end`."""
+        piece = self._pieces.get(number)
+        return () if piece is None else piece.changes
+
+    def find(self, revision: int) -> int:
+        """Return the number of the first piece with changes after `revision`."""
+        first = self._first
+
+        def last_revision(number: int) -> int:
+            changes = self.piece(number)
+            return changes[-1].revision if changes else 0
+
+        return first + bisect_right(range(first, self.end), revision, key=last_revision)
+
+    # -- the node's thread --------------------------------------------------------------------------------------------
+
+    def follow(self) -> None:
+        """Add the changes that the state machine has made since the last call."""
+        revision = self._machine.revision
+        if revision == self.newest:
+            return
+        for changes in self._machine.take_events():
+            if changes and changes[0].kind == "clear":
+                self._drop_all(changes[0].revision)
+                self._announce_loss()
+                changes = changes[1:]
+            if changes:
+                self._keep(changes if type(changes) is Removal else tuple(changes))
+        self.newest = self.announced = revision
+
+    def _keep(self, changes: Sequence[KeyChange]) -> None:
+        """Add changes as one or more pieces, and find the affected watchers."""
+        size = PIECE_BYTES + CHANGE_BYTES * len(changes)
+        # The new value is not counted: it needs no extra memory, because the dict contains it, too. When a later change
+        # replaces it, it is counted as the `previous` value of that change.
+        if type(changes) is Removal:
+            size += sum([len(item.key) + len(item.value) for item in changes.items])
+        else:
+            for each in changes:
+                size += len(each.key) + len(each.previous or b"")
+        number = self.end
+        if len(changes) > self._most_entries or size > self._most_bytes:
+            if changes[0].revision != changes[-1].revision:
+                for _, command in groupby(changes, attrgetter("revision")):
+                    self._keep(tuple(command))
+                return
+            self._drop_all(changes[-1].revision)  # this operation alone exceeds the limits of the history
+        else:
+            least = self._entries - DROP_AT_ONCE - (0 if type(changes) is Removal else 2 * len(changes))
+            while self._entries + len(changes) > self._most_entries or self._bytes + size > self._most_bytes:
+                if self._entries <= least and self._bytes <= self._most_bytes:
+                    break  # rule 2
+                self._drop_first()
+            self._pieces[number] = _Piece(changes, size)
+            self._entries += len(changes)
+            self._bytes += size
+            self.end += 1
+        if self.waiters.opened:
+            self.waiters.settle()
+            self.waiters.find(changes, number)
+
+    def _drop_first(self) -> None:
+        piece = self._pieces[self._first]
+        self.oldest = piece.changes[-1].revision  # rule 2
+        self._first += 1
+        del self._pieces[self._first - 1]
+        self._entries -= len(piece.changes)
+        self._bytes -= piece.bytes
+
+    def _drop_all(self, revision: int) -> None:
+        """Drop everything up to `revision`. This skips one piece number, so that waiting cursors notice the gap."""
+        self.oldest = revision  # rule 2
+        self._first = self.end = self.end + 1
+        self._pieces = {}
+        self._entries = self._bytes = 0
+
+    def _announce_loss(self) -> None:
+        self.waiters.settle()
+        self.waiters.find_all(self.end - 1)
+
+    def reset(self) -> None:
+        """Drop the history, because the changes that led to the current state are unknown: a snapshot was installed, or
+        the cluster was recovered."""
+        self._machine.take_events()
+        revision = self._machine.revision
+        if revision != self.newest:
+            self._drop_all(revision)
+            self.newest = revision
+            self._announce_loss()
+            self.announced = revision
+
+    def wake(self) -> None:
+        """Wake the watchers for which there are new changes."""
+        self.waiters.settle()
+        self.waiters.wake()
+
+
+class Found(NamedTuple):
+    """The changes of one revision that are relevant to the watcher. They are among the items `[start:stop]` of piece
+    number `piece`."""
+
+    revision: int
+    changes: Sequence[KeyChange]
+    piece: int
+    start: int
+    stop: int
+
+
+class Cursor:
+    """The position of one reader. Only one thread at a time may use it, but any thread may call `close`."""
+
+    def __init__(self, history: History, interest: Interest, wake: Callable[[], object], after: int) -> None:
+        """Read the changes after the revision `after`. Raises `HistoryLost` if they were dropped.
+
+        The node's thread calls `wake` when there are new changes. `close` calls it, too. It must not block or raise.
+        """
+        self.interest, self.wake = interest, wake
+        self.revision = after
+        """The reader has seen all changes up to this revision."""
+        self.first: int | None = None
+        """The number of the first piece that may contain new changes for the watcher. The node's thread sets this
+        number, and the cursor resets it to None."""
+        self.closed = False
+        """Whether the cursor was closed."""
+        self._history, self._process = history, process_id()
+        self._armed = False
+        self._next: tuple[int, int] | None = (history.find(after), 0)
+        """The piece and the item where the search continues, or None while the cursor is armed."""
+        if after < history.oldest:
+            raise self._lost()
+        history.waiters.opened[self] = None
+        self._look_ahead(after, *self._next)
+
+    @property
+    def inherited(self) -> bool:
+        """Whether this cursor was opened by the parent process, before a fork."""
+        return self._process != process_id()
+
+    def read(self) -> Found | None:
+        """Return the next relevant changes, all from the same revision, or None if there are none.
+
+        Until `passed` is called, each call returns the same changes. Raises `HistoryLost` if they were dropped.
+        """
+        while True:
+            if self._next is None:
+                # Read `announced` first, because `follow` sets it last.
+                announced, first = self._history.announced, self.first
+                if first is None:
+                    self.revision = max(self.revision, announced)
+                    return None
+                self._next = (first, 0)  # no earlier change is relevant to the watcher
+            found = self._find_next(self.revision, *self._next)
+            if found is not None:
+                return found
+            self._next = None
+
+    def passed(self, found: Found) -> None:
+        """Mark these changes as read, and look for the next ones. From now on, `HistoryLost` is raised only if the next
+        ones are dropped."""
+        self._look_ahead(found.revision, found.piece, found.stop)
+
+    def restart(self, revision: int) -> None:
+        """Continue after this revision. Raises `HistoryLost` if later changes were dropped."""
+        first = self._history.find(revision)
+        # Check after the search, because `_drop_first` updates `oldest` before it drops a piece.
+        if revision < self._history.oldest:
+            raise self._lost()
+        self._look_ahead(revision, first, 0)
+
+    def _look_ahead(self, revision: int, piece: int, at: int) -> None:
+        following: tuple[int, int] | None = (piece, at)
+        try:
+            found = self._find_next(revision, piece, at)
+            following = None if found is None else (found.piece, found.start)
+        except HistoryLost:
+            pass  # the next read raises it again
+        self._next, self.revision = following, revision
+
+    def _find_next(self, past: int, number: int, at: int) -> Found | None:
+        """Find the first relevant changes after revision `past`. If there are none, arm the cursor and return None."""
+        history, covers = self._history, self.interest.covers
+        while True:
+            end = history.end
+            while number < end:
+                piece = history.piece(number)
+                if not piece and past < history.oldest:
+                    raise self._lost()
+                for start in range(at, len(piece)):
+                    revision = piece[start].revision
+                    if revision > past and covers(canonical_key(piece[start].key)):
+                        stop = start + 1
+                        while stop < len(piece) and piece[stop].revision == revision:
+                            stop += 1
+                        changes = [change for change in piece[start:stop] if covers(canonical_key(change.key))]
+                        return Found(revision, changes, number, start, stop)
+                number, at = number + 1, 0
+            if self.first is not None:  # it was woken for changes that it has already read
+                self._armed, self.first = False, None
+            if self._armed:
+                return None
+            history.waiters.arm(self)  # rule 3: now look again
+            self._armed = True
+
+    def _lost(self) -> HistoryLost:
+        history = self._history
+        return HistoryLost(
+            f"this node no longer has all changes after revision {self.revision}, only those after {history.oldest} "
+            f"(it is at {history.newest}): begin with a snapshot, or watch with resync=True; "
+            "Options(history_entries=..., history_bytes=...) keep more",
+            history.oldest,
+            history.newest,
+        )
+
+    def close(self) -> None:
+        """Close the cursor, and wake its reader one last time. Idempotent, and safe in any thread, signal handler or
+        finalizer."""
+        if not self.closed:
+            self.closed = True
+            self._history.waiters.opened.pop(self, None)
+            self._history.waiters.queue.append(self)
+            self.wake()
+
+
+def from_elsewhere(revision: int, reached: int, history: History) -> HistoryLost:
+    """Return the error for a reader that wants to resume from a revision that this cluster had not reached. `reached`
+    is the cluster's revision at the time when that was noticed."""
+    return HistoryLost(
+        f"revision {revision} is from another cluster or from the future, because this cluster was only at {reached} "
+        "when the watch began: begin with a snapshot, or watch with resync=True",
+        history.oldest,
+        history.newest,
+    )

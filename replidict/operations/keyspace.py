@@ -1,0 +1,162 @@
+"""`Keyspace`: the keys of a dict or a sub-dict. No other module adds or strips the prefix of a sub-dict.
+
+A *full key* is a key as the state machine stores it, with the prefix. All other keys here are the caller's.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Hashable, Iterable, Mapping
+from typing import Any, Self
+
+from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order
+from replidict.errors import EncodingError, brief
+from replidict.machine.codec import decode_key
+from replidict.machine.outcomes import Item
+from replidict.machine.state_machine import StateMachine
+from replidict.operations.arguments import encoded_key, found_key
+from replidict.options import Options
+
+
+class Keyspace:
+    """All keys of a state machine or, with a prefix, only the str keys that begin with it."""
+
+    def __init__(self, machine: StateMachine, options: Options, prefix: str = "") -> None:
+        self.machine, self.options, self.prefix = machine, options, prefix
+        self.map = SubMap(machine, prefix) if prefix else machine
+        """The items, by the caller's keys."""
+
+    def sub(self, prefix: str) -> Keyspace:
+        """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
+        if not isinstance(prefix, str) or not prefix:
+            raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
+        return Keyspace(self.machine, self.options, self.full_prefix(prefix))
+
+    @property
+    def whole(self) -> Keyspace:
+        """The keyspace of the whole dict."""
+        return Keyspace(self.machine, self.options) if self.prefix else self
+
+    def full_prefix(self, prefix: str) -> str:
+        """Convert a prefix of the caller's keys to a prefix of full keys."""
+        return self.prefix + prefix
+
+    def full_key(self, key: Any) -> Any:
+        """Return the full key. Raises `EncodingError` if this is a sub-dict and the key is not a str."""
+        if not self.prefix:
+            return key
+        if not isinstance(key, str):
+            raise EncodingError(f"{brief(key)} can't be a key under {brief(self.prefix)}, where all keys are str")
+        return self.prefix + key
+
+    def full_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterable[tuple[Any, Any]]:
+        """Return pairs of keys and values with their full keys."""
+        return [(self.full_key(key), value) for key, value in pairs] if self.prefix else pairs
+
+    def own_part(self, items: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Return the part of a mapping with full keys that belongs to this keyspace, by the caller's keys."""
+        prefix = self.prefix
+        if not prefix:
+            return items
+        return {key[len(prefix) :]: item for key, item in items.items() if type(key) is str and key.startswith(prefix)}
+
+    def encode(self, key: object) -> bytes:
+        """Encode a key that is to be stored. Raises `EncodingError` if it can't be a key or is too long."""
+        return encoded_key(self.full_key(key) if self.prefix else key, self.options)
+
+    def encode_lookup(self, key: object) -> bytes | None:
+        """Encode a key for an operation that adds no new key. As in a `dict`, such an operation also finds an equal key
+        of another type, for instance 1 when the caller passes 1.0.
+
+        Returns None if this keyspace can't contain an equal key. Raises `EncodingError` if the key is too long or not
+        hashable.
+        """
+        if not self.prefix:
+            return found_key(key, self.options)
+        if isinstance(key, str):
+            return found_key(self.prefix + key, self.options)
+        found_key(key, self.options)  # raises the same errors as for the whole dict
+        return None
+
+    def decode(self, encoded: bytes) -> Any:
+        """Decode a full key of this keyspace, and return it without the prefix."""
+        key: Any = decode_key(encoded)
+        return key[len(self.prefix) :] if self.prefix else key
+
+    def pairs(
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+    ) -> tuple[int, list[tuple[str, Item]]]:
+        """Return a revision and a sorted page of pairs, as `pairs_in_order` does."""
+        return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
+
+    def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
+        """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""
+        behind = None if after is None else self.prefix + after
+        found = keys_in_order(self.machine, self.prefix + prefix, behind, limit)[0]
+        return [key[len(self.prefix) :] for key in found] if self.prefix else found
+
+
+def _pairs_under(
+    machine: StateMachine, under: str, prefix: str, after: str | None, limit: int | None, reverse: bool = False
+) -> tuple[int, list[tuple[str, Item]]]:
+    revision, pairs = pairs_in_order(machine, under + prefix, None if after is None else under + after, limit, reverse)
+    return revision, [(key[len(under) :], item) for key, item in pairs] if under else pairs
+
+
+class SubMap:
+    """A view of the str keys that begin with a prefix, with the prefix removed. It has the part of `KeyMap`'s interface
+    that readers need."""
+
+    def __init__(self, machine: StateMachine, prefix: str) -> None:
+        self._machine, self._prefix = machine, prefix
+
+    @property
+    def readable(self) -> Self:
+        """The object on which readers use `[]`, `get` and `in`, as in `KeyMap`."""
+        return self
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item under a key."""
+        hash(key)  # raises `TypeError`, as a dict does
+        return self._machine.find(self._prefix + key) if isinstance(key, str) else None
+
+    get = find
+
+    def __getitem__(self, key: Hashable) -> Item:
+        item = self.find(key)
+        if item is None:
+            raise KeyError(key)
+        return item
+
+    def __contains__(self, key: str) -> bool:
+        return self.find(key) is not None
+
+    def copy(self) -> dict[Hashable, Item]:
+        """Return all pairs as they were at one moment, in insertion order."""
+        return in_insertion_order(_pairs_under(self._machine, self._prefix, "", None, None)[1])
+
+    def count(self) -> int:
+        """The number of keys."""
+        return count_keys(self._machine, self._prefix)
+
+
+def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
+    """Return the pairs as a dict, in insertion order."""
+    return dict(sorted(pairs, key=lambda pair: pair[1].position))
+
+
+def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:
+    """Warn if the key or prefix given to `watch` or `scan` looks like a pattern. Also warn about `watch(None)`, which
+    does not watch all keys. There is no warning if the argument matches an existing key."""
+    if isinstance(key, str) and key.endswith(("*", "/")) and keyspace.map.find(key) is None:
+        text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
+        warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
+    elif key is None and keyspace.map.find(None) is None:
+        warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
+    elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(keyspace, prefix):
+        text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"
+        warnings.warn(f"{text} {brief(prefix.rstrip('*'))}", UserWarning, stacklevel=3)
+
+
+def _begins_a_key(keyspace: Keyspace, prefix: str) -> bool:
+    return any(isinstance(key, str) and key.startswith(prefix) for key in keyspace.map.copy())

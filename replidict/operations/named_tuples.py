@@ -1,0 +1,90 @@
+"""Prepares plain data for msgspec, which reads a `NamedTuple` only from a list, whereas it is stored as a dict."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from msgspec import inspect as schema
+
+from replidict.operations.plain_data import Mismatch, at
+
+_RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
+
+
+def _bare(copy: schema.Type) -> schema.Type:
+    return _bare(copy.type) if isinstance(copy, schema.Metadata) else copy
+
+
+def _is_stored_as_dict(copy: schema.Type) -> bool:
+    return isinstance(copy, (*_RECORDS, schema.DictType)) and not getattr(copy, "array_like", False)
+
+
+def is_ambiguous(union: schema.UnionType) -> bool:
+    """Whether a union has a `NamedTuple` and another member that is stored as a dict."""
+    dicts = [member for member in map(_bare, union.types) if _is_stored_as_dict(member)]
+    return len(dicts) > 1 and any(isinstance(member, schema.NamedTupleType) for member in dicts)
+
+
+def _member_for(data: Any, union: schema.UnionType) -> schema.Type:
+    """Return the member of a union as which msgspec reads a dict, a list or a set."""
+    for member in map(_bare, union.types):
+        if isinstance(data, dict):
+            fits = _is_stored_as_dict(member)
+        else:
+            fits = isinstance(member, schema.CollectionType | schema.TupleType) or getattr(member, "array_like", False)
+        if fits and isinstance(member, schema.StructType) and member.tag is not None:
+            fits = member.tag == (data.get(member.tag_field) if isinstance(data, dict) else next(iter(data), None))
+        if fits:
+            return member
+    return schema.AnyType()
+
+
+def with_lists(data: Any, copy: schema.Type, names: dict[str, str], path: str = "$") -> Any:
+    """Return the data with a list in place of each `NamedTuple`'s dict. Adds the name of each position in such a list
+    to `names`, under the path that msgspec would report."""
+    if not isinstance(data, dict | list | tuple | set | frozenset):
+        return data
+    copy = _bare(copy)
+    if isinstance(copy, schema.UnionType):
+        copy = _member_for(data, copy)
+    if isinstance(data, dict):
+        if isinstance(copy, schema.DictType):
+            return {key: with_lists(item, copy.value_type, names, f"{path}[...]") for key, item in data.items()}
+        if not isinstance(copy, _RECORDS):
+            return data
+        if not isinstance(copy, schema.NamedTupleType):
+            return data | {
+                name: with_lists(data[name], field.type, names, f"{path}.{name}")
+                for field in copy.fields
+                if (name := field.encode_name) in data
+            }
+        for position, field in enumerate(copy.fields):
+            names[f"{path}[{position}]"] = field.name
+            if field.required and field.name not in data:
+                raise Mismatch(with_names(f"Object missing required field `{field.name}`{at(path)}", names))
+        data = [data.get(field.name, field.default) for field in copy.fields]
+    if isinstance(copy, schema.CollectionType):
+        types = [copy.item_type] * len(data)
+    elif isinstance(copy, schema.TupleType):
+        types = list(copy.item_types)
+    elif isinstance(copy, schema.NamedTupleType | schema.StructType):
+        tag: list[schema.Type] = [] if getattr(copy, "tag", None) is None else [schema.AnyType()]
+        types = tag + [field.type for field in copy.fields]
+    else:
+        return data
+    return [
+        with_lists(item, types[position], names, f"{path}[{position}]") if position < len(types) else item
+        for position, item in enumerate(data)
+    ]
+
+
+def with_names(message: str, names: dict[str, str]) -> str:
+    """Replace the positions in the path of an error message with the names that `with_lists` has recorded."""
+    text, separator, path = message.rpartition(" - at `")
+
+    def named(position: re.Match[str]) -> str:
+        name = names.get(path[: position.end()])
+        return position[0] if name is None else f".{name}"
+
+    return text + separator + re.sub(r"\[\d+\]", named, path)

@@ -1,0 +1,551 @@
+"""The write operations of the dict, such as `set`, `pop` and `increment`, defined once for all callers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from decimal import Decimal
+from itertools import chain
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+from replidict.copy.calls import NO_REVISION, NOTHING, Prepared, rounded
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.leases import milliseconds
+from replidict.copy.waiting import Steps, Waiter
+from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
+from replidict.machine import commands as cmd
+from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
+from replidict.machine.equality import canonical_key, canonical_keys, key_at
+from replidict.machine.key_map import KeyMap
+from replidict.machine.transactions import add, number
+from replidict.operations.arguments import (
+    check_no_pairs,
+    encoded_value,
+    in_commands,
+    keys_of,
+    number_of,
+    pairs_of,
+    text_of,
+    ttl_of,
+)
+from replidict.operations.keyspace import Keyspace
+from replidict.operations.value_codec import ValueCodec
+from replidict.options import Options
+from replidict.runtime.pauses import blame_pause
+
+# -- optimistic writes ------------------------------------------------------------------------------------------------
+#
+# The caller computes a write from its own copy. The write is applied only if the values it is based on are unchanged.
+#
+# This way, a program's codec runs only in the calling process, and only the caller gets the codec's errors. If the
+# codec ran when a command is applied, it could fail on one machine and not on the others. The node on that machine
+# would then stop or diverge from the other nodes.
+#
+# Rules:
+#
+# 1. The command changes nothing if the value has changed since the caller read it. The caller then reads again.
+# 2. If the caller finds nothing to write, or gets an error, its copy may simply be stale. So it brings the copy up to
+#    date and reads again, unless the copy is known to include every write from before the call.
+
+
+Answer = TypeVar("Answer")
+
+
+def write_if_unchanged(
+    waiter: Waiter,
+    look: Callable[[], tuple[Prepared | None, Answer]],
+    nothing: Prepared,
+    what: str,
+    seconds: float,
+    first: Prepared | None = None,
+) -> Steps[tuple[cmd.Result, Answer]]:
+    """Submit the write that `look` returns. If the value has changed in the meantime, call `look` again. Returns two
+    values: the result of the write (None if there was nothing to write) and the answer from `look`.
+
+    Args:
+        waiter: The caller.
+        look: Reads the copy, and returns two values: the write (None if there is nothing to write) and the answer. The
+            result of the write must be True or a revision if, and only if, the value was unchanged.
+        nothing: A write that changes nothing. Once it is applied, the copy includes every write from before the call.
+        what: A description of the value for the error message, such as "the last key". The error is raised if other
+            writers keep changing the value.
+        seconds: The timeout for the whole call.
+        first: A write to submit before the first call of `look`, or None. If its result is a list, `look` is not
+            called, and that list is returned with the answer None.
+    """
+    copy = waiter.copy
+    deadline, newer = copy.clock() + seconds, False
+    if first is not None or not copy.is_readable:  # `look` would wait until the copy can be read
+        result = yield from waiter.write(first or nothing, seconds)
+        if isinstance(result, list):
+            return result, None  # type: ignore[return-value]  # there is no answer
+        newer = True
+    while True:
+        write, left = None, seconds
+        try:
+            write, answer = look()
+        except Exception:
+            if newer:
+                raise
+        if newer:
+            if write is None:
+                return None, answer
+            left = deadline - copy.clock()
+            if left <= 0:
+                raise NotCommitted(
+                    f"{what} was changed again and again by others for {rounded(seconds)} s, and not by this call: try "
+                    "again"
+                )
+        result = yield from waiter.write(write or nothing, left)
+        if write is not None and isinstance(result, int) and result is not False:
+            return result, answer
+        newer = True
+
+
+# -- increments -------------------------------------------------------------------------------------------------------
+#
+# Increments stored numbers. Normally, one command does this. With a custom codec or `type=`, the calling process
+# computes the sum.
+
+
+def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: float | None = None) -> cmd.Increment:
+    """Return the operation that increments the number under an encoded key. Raises `TypeError` if `by` or `default` is
+    not a number, and `ValueError` if `ttl` is invalid."""
+    number(by), number(default)
+    amount, first = encoded_value(by, DEFAULT_CODEC, options), encoded_value(default, DEFAULT_CODEC, options)
+    if ttl is None:
+        return cmd.Increment(encoded, amount, first)
+    return cmd.IncrementExpiring(encoded, amount, first, milliseconds(ttl_of(ttl)))
+
+
+def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: ValueCodec) -> Any:
+    """Return the stored value plus `by`. An absent value counts as `default`. Raises `TypeError` or `OverflowError` if
+    the addition fails, and `DecodingError` if the stored value can't be decoded."""
+    value = default if present is None else values.decode(key, present)
+    try:
+        return add(value, by)
+    except (TypeError, OverflowError) as error:
+        raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
+
+
+def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.Transact:
+    """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
+    the numbers have not changed.
+
+    Raises the same errors as `added` and `ValueCodec.encode`.
+    """
+    checks, writes = list(asked.checks), list[cmd.Write]()
+    so_far: dict[Hashable, bytes | None] = {}
+    for each in asked.writes:
+        if isinstance(each, cmd.Enqueue | cmd.ImportJob):
+            writes.append(each)
+            continue
+        write = each.operation if isinstance(each, cmd.Expiring) else each
+        where = canonical_key(write.key)
+        if isinstance(write, cmd.Increment):
+            if where not in so_far:
+                item = machine.readable.get(where)
+                checks.append((write.key, None if item is None else item.revision))
+                so_far[where] = None if item is None else item.value
+            by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
+            key = decode_key(write.key)
+            total = added(key, so_far[where], by, default, values)
+            each = write = cmd.Rewrite(write.key, values.encode(total, key))
+        so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
+        writes.append(each)
+    return cmd.Transact(checks, writes, asked.whole)
+
+
+# -- write operations -------------------------------------------------------------------------------------------------
+#
+# The write operations, defined once for threads, coroutines, HTTP and clients of the node.
+#
+# Each operation is a generator (see `copy.waiting`). It encodes its arguments, submits writes, and turns their results
+# into its own result.
+#
+# Rules:
+#
+# 1. If the entries of `update`, `set_many` or `delete_many` don't fit into one command, several commands are submitted
+#    in order.
+# 2. `pop` and `popitem` never remove a value that this machine can't decode. A value that every machine can decode is
+#    removed with one command. Any other value (with a custom codec or `type=`, every value) is first read and decoded,
+#    and then removed if it is unchanged.
+
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+Keyed: TypeAlias = cmd.Put | cmd.Add | cmd.CompareAndSet | cmd.Replace
+Written = TypeVar("Written", bound=Keyed)
+Pairs: TypeAlias = list[tuple[bytes, bytes]]
+
+EXPIRING_BYTES = CHECKED_BYTES = 32
+"""The overhead of a write in a transaction, in bytes, on top of its key and value. `EXPIRING_BYTES` is for its ttl and
+lease, and `CHECKED_BYTES` for the check of its key."""
+
+
+class Modifiers(NamedTuple):
+    """The options of a write: when its key expires, and which lock must be held."""
+
+    ttl_ms: int | None = None
+    lease: int | None = None
+    """The id of the lease to which the key is attached."""
+    fence: tuple[str, int] | None = None
+    """The name of the lock, and the token with which it must be held."""
+
+    def expiring(self, operation: Written) -> Written | cmd.Expiring:
+        """Return the write with the ttl and the lease added, if they are set."""
+        if self.ttl_ms is None and self.lease is None:
+            return operation
+        return cmd.Expiring(operation, self.ttl_ms, self.lease)
+
+    def on(self, operation: Keyed) -> cmd.Operation:
+        """Return the write with all of these options added."""
+        return fenced(self.expiring(operation), self.fence)
+
+
+PLAIN = Modifiers()
+
+ANY_REVISION: Any = object()
+"""Makes a delete unconditional. None must not do that, because `set_if` returns None if the key is somebody else's."""
+
+
+def fenced(operation: Keyed | cmd.Expiring | cmd.Transact, fence: tuple[str, int] | None) -> cmd.Operation:
+    """Return the operation. With a `fence`, wrap it so that it is applied only if that lock is still held."""
+    return operation if fence is None else cmd.Fenced(*fence, operation)
+
+
+class Operations(Generic[K, V]):
+    """The operations of one dict or sub-dict. Their names and arguments are those of the dict's methods.
+    `seconds` is the timeout."""
+
+    def __init__(self, copy: DictCopy, keyspace: Keyspace, values: ValueCodec) -> None:
+        self._copy, self._keyspace, self._values, self._options = copy, keyspace, values, keyspace.options
+
+    def _pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Pairs:
+        return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
+
+    def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
+        """Return the write for `set` and `submit`."""
+        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        put = cmd.Put(encoded, data)
+        return Prepared(put if modifiers is PLAIN else modifiers.on(put), len(encoded) + len(data))
+
+    def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
+        """Store a value if the key is absent. Returns whether it was stored."""
+        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        operation = modifiers.on(cmd.Add(encoded, data))
+        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+
+    def compare_and_set(
+        self, waiter: Waiter, key: K, expected: V, value: V, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
+        """Store a value if the current one equals `expected`. Returns whether it was stored."""
+        encoded, old, data = (
+            self._keyspace.encode_lookup(key),
+            self._values.encode(expected, key),
+            self._values.encode(value, key),
+        )
+        if encoded is None:
+            return False
+        if self._values.is_faithful:
+            operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
+            prepared = Prepared(operation, len(encoded) + len(old) + len(data))
+            try:
+                return (yield from waiter.write(prepared, seconds)) is True
+            except ReplidictError as error:
+                if type(error) is ReplidictError:  # the state machine could not compare the values
+                    self._check_codec(key)
+                raise
+
+        def look() -> tuple[Prepared | None, bool]:
+            item = self._keyspace.map.find(key)
+            if item is None or not self._equal(key, item.value, old):
+                return None, False
+            return Prepared(modifiers.on(cmd.Replace(encoded, data, item.revision)), len(encoded) + len(data)), True
+
+        nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
+        return (yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds))[1]
+
+    def _check_codec(self, key: K) -> None:
+        """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
+        if (item := self._keyspace.map.find(key)) is not None and item.value.startswith(LABEL):
+            self._values.decode(key, item.value)
+
+    def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
+        """Compare two values with `==`, after this process has decoded them."""
+        if present == expected:
+            return True
+        left, right = (self._values.decode(key, data) for data in (present, expected))
+        try:
+            return bool(left == right)
+        except Exception as error:
+            raise EncodingError(
+                f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"
+            ) from error
+
+    def replace(
+        self, waiter: Waiter, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float
+    ) -> Steps[bool]:
+        """Store a value if the current one has this revision. Returns whether it was stored."""
+        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
+        revision = _revision_of(revision)
+        if encoded is None:
+            return False
+        operation = modifiers.on(cmd.Replace(encoded, data, revision))
+        return (yield from waiter.write(Prepared(operation, len(encoded) + len(data)), seconds)) is True
+
+    def set_if(
+        self, waiter: Waiter, key: K, value: V, revision: int | None, modifiers: Modifiers, seconds: float
+    ) -> Steps[int | None]:
+        """Store a value if the current one has this revision or, if `revision` is None, if the key is absent. Returns
+        the new revision, or None if nothing was stored."""
+        encoded = self._keyspace.encode(key) if revision is None else self._keyspace.encode_lookup(key)
+        data = self._values.encode(value, key)
+        revision = None if revision is None else _revision_of(revision)
+        if encoded is None:
+            return None
+        # `Add` and `Replace` return only a bool, whereas a transaction returns its revision.
+        operation = cmd.Transact([(encoded, revision)], [modifiers.expiring(cmd.Put(encoded, data))])
+        prepared = Prepared(fenced(operation, modifiers.fence), 2 * len(encoded) + len(data))
+        result = yield from waiter.write(prepared, seconds)
+        return result if isinstance(result, int) else None
+
+    def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
+        """Remove a key if its value has this revision, which may be `ANY_REVISION`. Returns whether it was removed."""
+        encoded = self._keyspace.encode_lookup(key)
+        wanted = None if revision is ANY_REVISION else _revision_of(revision)
+        if encoded is None:
+            return False
+        operation = cmd.Delete(encoded) if wanted is None else cmd.Remove(encoded, wanted)
+        return (yield from waiter.write(Prepared(operation, len(encoded)), seconds)) is True
+
+    def pop(self, waiter: Waiter, key: K, seconds: float) -> Steps[Any]:
+        """Remove a key and return its value."""
+        encoded = self._keyspace.encode_lookup(key)
+        if encoded is None:
+            raise KeyError(key)
+
+        def look() -> tuple[Prepared, Any]:
+            item = self._keyspace.map.find(key)
+            if item is None:
+                raise KeyError(key)
+            return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
+
+        what = f"the value of key {brief(key)}"
+        take = self._take(encoded, len(self._stored(key) or b""))
+        taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
+        return self._values.decode(key, taken[1]) if isinstance(taken, list) else value
+
+    def popitem(self, waiter: Waiter, seconds: float) -> Steps[tuple[Any, Any]]:
+        """Remove and return the pair that was inserted last."""
+        if self._keyspace.prefix:
+            # Once the first write is applied, the copy includes every key that was inserted before the call.
+            look, first = self._last_of_sub_dict, NOTHING
+            return (yield from write_if_unchanged(waiter, look, NOTHING, "the last key", seconds, first))[1]
+        taken, pair = yield from write_if_unchanged(
+            waiter, self._last, NOTHING, "the last key", seconds, self._take(None)
+        )
+        if not isinstance(taken, list):
+            return pair
+        key = decode_key(taken[0])
+        return key, self._values.decode(key, taken[1])
+
+    def _take(self, key: bytes | None, size: int = 0) -> Prepared | None:
+        """Return a command that pops `key` (None: the last key) if every machine can decode its value (rule 2)."""
+        is_default = self._values.converter is None and self._values.codec.decode is DEFAULT_CODEC.decode
+        return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
+
+    def _stored(self, key: Hashable) -> bytes | None:
+        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable.
+
+        The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
+        next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
+        """
+        item = self._keyspace.map.find(key) if self._copy.is_readable else None
+        return None if item is None else item.value
+
+    def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
+        while True:
+            try:
+                items = self._copy.machine.items
+                where, item = next(reversed(items.items()), (None, None))
+                if item is not None or not items:  # the iterator may also end early when the dict changes
+                    break
+            except RecursionError:
+                raise
+            except RuntimeError:  # the dict changed between the calls to `reversed` and `next`
+                pass
+        if item is None:
+            raise KeyError("popitem(): dictionary is empty")
+        key = key_at(where, item.key)
+        return _removal(cmd.Remove(item.key, item.revision, last=True)), (key, self._values.decode(key, item.value))
+
+    def _last_of_sub_dict(self) -> tuple[Prepared, tuple[Any, Any]]:
+        """Like `_last`, but pairs that are inserted before the write is applied may be ignored."""
+        items = self._keyspace.map.copy()
+        if not items:
+            raise KeyError("popitem(): dictionary is empty")
+        *_, (key, item) = items.items()
+        return _removal(cmd.Remove(item.key, item.revision)), (key, self._values.decode(key, item.value))
+
+    def setdefault(self, waiter: Waiter, key: K, default: Any, seconds: float) -> Steps[Any]:
+        """Store a value if the key is absent. Returns the value that the key has afterwards."""
+        encoded, data = self._keyspace.encode(key), self._values.encode(default, key)
+        fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
+        size = len(encoded) + max(len(data), len(self._stored(key) or b""))
+        found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
+        assert isinstance(found, bytes)
+        return fresh if found == data else self._values.decode(key, found)
+
+    def clear(self, waiter: Waiter, seconds: float) -> Steps[None]:
+        """Remove all keys."""
+        prefix = self._keyspace.prefix
+        yield from waiter.write(Prepared(cmd.DeletePrefix(prefix) if prefix else cmd.Clear(), len(prefix)), seconds)
+
+    def update(self, waiter: Waiter, other: Any, values: dict[str, Any], seconds: float) -> Steps[int]:
+        """Store many values. Returns the last revision, or 0 if there are no values."""
+        encoded = self._pairs(chain[tuple[Any, Any]](pairs_of(other), values.items()))
+        return (yield from self._store(waiter, encoded, PLAIN, seconds)) if encoded else 0
+
+    def set_many(self, waiter: Waiter, pairs: Any, modifiers: Modifiers, seconds: float) -> Steps[int]:
+        """Store many values with the options of `set`. Returns the last revision, or the current one if there are no
+        values."""
+        return (yield from self._store(waiter, self._pairs(pairs_of(pairs)), modifiers, seconds))
+
+    def _store(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[int]:
+        def prepare(part: Pairs, size: int) -> Prepared:
+            if part and modifiers is PLAIN:
+                return Prepared(cmd.Update(part), size)
+            writes: list[cmd.Write] = [modifiers.expiring(cmd.Put(key, value)) for key, value in part]
+            return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
+
+        more = 0 if modifiers is PLAIN else EXPIRING_BYTES
+        results = yield from self._in_turn(waiter, pairs, more, prepare, seconds, "stored")
+        return results[-1]  # type: ignore[return-value]  # the results are revisions
+
+    def delete_many(self, waiter: Waiter, keys: Any, seconds: float) -> Steps[int]:
+        """Remove many keys. Returns how many were there.
+
+        The transaction that removes the keys doesn't report which of them existed. So right before it, another
+        transaction is applied, which only checks that all the keys are absent. If some exist, that check fails, and its
+        result lists them.
+        """
+        keys = keys_of(keys)
+        found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
+        encoded = [
+            (key, key) for key in dict(zip(canonical_keys(found), found, strict=True)).values()
+        ]  # 1 and 1.0 are one key
+
+        def prepare(part: Pairs, size: int) -> Prepared:
+            look = cmd.Transact([(key, None) for key, _ in part], [])
+            return Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look)
+
+        results = (
+            (yield from self._in_turn(waiter, encoded, CHECKED_BYTES, prepare, seconds, "removed")) if found else []
+        )
+        removed = sum(len(present) for present in results if isinstance(present, list))
+        if not removed:
+            check_no_pairs(keys, self._stored, self._values.encode)
+        return removed
+
+    def _in_turn(
+        self,
+        waiter: Waiter,
+        entries: Pairs,
+        more: int,
+        prepare: Callable[[Pairs, int], Prepared],
+        seconds: float,
+        done: str,
+    ) -> Steps[list[cmd.Result]]:
+        """Write all entries, with as many commands as they need (rule 1), and return the results. `prepare` gets the
+        entries of one command and their total size, which includes `more` bytes of overhead per entry.
+
+        If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
+        "stored" or "removed".
+        """
+        clock = self._copy.consensus.clock
+        deadline, written, results = clock() + seconds, 0, list[cmd.Result]()
+        for part, size in in_commands(entries, self._options.max_command_bytes, more):
+            try:
+                left = max(deadline - clock(), 0.0) if written else seconds
+                results.append((yield from waiter.write(prepare(part, size), left)))
+            except ReplidictError as error:
+                if not written:
+                    raise
+                so_far = f"the first {written:,} of the {len(entries):,} entries of this call are {done}"
+                raise _in_part(error, so_far, seconds) from error
+            written += len(part)
+        return results
+
+    def increment(
+        self,
+        waiter: Waiter,
+        key: K,
+        by: int | float | Decimal,
+        default: int | float | Decimal,
+        seconds: float,
+        ttl: float | None = None,
+    ) -> Steps[int | float | Decimal]:
+        """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds."""
+        operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
+        if self._values.is_faithful:
+            size = len(operation.key) + len(operation.by) + len(operation.default)
+            result = yield from waiter.write(Prepared(operation, size), seconds)
+            if isinstance(result, bytes):
+                return self._values.decode(key, result)  # type: ignore[no-any-return]
+            if result is None:
+                self._check_codec(key)
+                raise TypeError(
+                    f"the value of {brief(key)} is not a number to which {brief(by)} can be added; it is unchanged"
+                )
+            raise OverflowError(
+                f"the value of {brief(key)} was not changed: the sum has too many digits, or is too large for a float"
+            )
+
+        by_full_keys = self._values.for_view(self._keyspace.whole)
+
+        def look() -> tuple[Prepared, int | float | Decimal]:
+            made = with_sums(cmd.Transact([], [operation]), self._copy.machine, by_full_keys)
+            data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
+            if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
+                created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)
+                made = cmd.Transact(made.checks, [created])
+            return Prepared(made, len(operation.key) + len(data)), self._values.decode(key, data)
+
+        return (yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
+
+    def expire(self, waiter: Waiter, key: object, ttl: float | None, seconds: float) -> Steps[bool]:
+        """Change or remove the ttl of a key. Returns whether the key exists."""
+        encoded = self._keyspace.encode_lookup(key)
+        ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
+        return (
+            encoded is not None
+            and (yield from waiter.write(Prepared(cmd.Expire(encoded, ttl_ms), len(encoded)), seconds)) is True
+        )
+
+    def break_lock(self, waiter: Waiter, name: str, token: int, seconds: float) -> Steps[bool]:
+        """Take a lock away from its holder. Returns whether it was held."""
+        token = number_of(token, "token", "a token, as locks() returns it")
+        return (
+            yield from waiter.write(Prepared(cmd.BreakLock(text_of(name, "name", 1), token), 64 + len(name)), seconds)
+        ) is True
+
+
+def _revision_of(revision: object) -> int:
+    return number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
+
+
+def _removal(operation: cmd.Remove) -> Prepared:
+    return Prepared(operation, len(operation.key))
+
+
+def _in_part(error: ReplidictError, so_far: str, seconds: float) -> ReplidictError:
+    """Return the error for a call that failed after some entries had been written. `so_far` says how many."""
+    if isinstance(error, DiskFull) or not isinstance(error, NotCommitted | OutcomeUnknown):
+        return type(error)(f"{error}; {so_far}")
+    others = "the others are not" if isinstance(error, NotCommitted) else "some of the others may be"
+    pause = blame_pause(seconds, "timeout=")
+    why = f"{pause or 'its time ran out, or the majority was gone'}. Call it again to do the rest"
+    return OutcomeUnknown(
+        f"{so_far}, and {others}: it was larger than Options(max_command_bytes=...), and "
+        + (str(error) if isinstance(error, LeaseLost) else why)
+    )

@@ -1,0 +1,154 @@
+"""`ReadSet` records which keys a transaction has read, and makes sure that all its reads see the same state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any
+
+from replidict.copy.key_ranges import Result, with_deadline, within_a_step
+from replidict.machine.outcomes import Item
+from replidict.operations.keyspace import Keyspace, in_insertion_order
+
+
+class Changed(BaseException):
+    """Aborts the body of a transaction that would otherwise see two different states of the dict. `except Exception`
+    does not catch it."""
+
+
+class ReadSet:
+    """The keys that a transaction has read, and whether it depends on the whole dict. All reads see the same state, or
+    raise `Changed`. All keys are full keys."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        """`keyspace` is that of the whole dict."""
+        machine = keyspace.machine
+        self._keyspace, self._machine = keyspace, machine
+        self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
+        self.changed: list[Hashable] | None = None
+        """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
+        list means that only other keys have changed, but the transaction depends on the whole dict."""
+        self.revision = machine.settled
+        """The revision of the state that all reads see."""
+        self._readable = machine.readable
+        self.whole = False
+        """Whether the transaction depends on the whole dict."""
+        self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
+
+    @property
+    def has_read(self) -> bool:
+        """Whether anything was read."""
+        return self.whole or bool(self._seen)
+
+    @property
+    def keys(self) -> Iterable[Hashable]:
+        """The keys that were read individually."""
+        return self._seen.keys()
+
+    @property
+    def checks(self) -> list[tuple[bytes, int | None]]:
+        """A pair for each key that was read: the encoded key, and the revision that wrote its value. The revision is
+        None if the key was absent."""
+        return [(seen, None) if isinstance(seen, bytes) else (seen.key, seen.revision) for seen in self._seen.values()]
+
+    def stale(self) -> bool:
+        """Whether others have changed anything that the transaction has read, as far as this copy knows."""
+        if self.changed is None:
+            self.changed = within_a_step(self._machine, self._compare)[1]
+        return self.changed is not None
+
+    def find(self, key: Hashable) -> Item | None:
+        """Return the item of a key, or None."""
+        if self._copies and (copy := self.copy_with(key if isinstance(key, str) else "")) is not None:
+            return copy.get(key)
+        machine = self._machine
+        if type(key) is str:
+            item = machine.find(key)
+            if item is not None and item.revision <= self.revision and self._compare() is None:
+                self._seen[key] = item  # it belongs to the same state as all earlier reads
+                return item
+        encoded = self.found(key)
+        if encoded is None:
+            return None
+        item = self._read(lambda: machine.find(key))
+        self._seen[key] = encoded if item is None else item
+        return item
+
+    def deadline(self, key: Hashable, item: Item) -> int | None:
+        """Return the time on the cluster's clock at which an item that was read expires, or None if it is permanent."""
+        present, deadline = with_deadline(self._machine, self._machine.find, key)
+        if present is None or present.revision != item.revision:
+            self.changed = self._compare() or []
+            raise Changed
+        return deadline
+
+    def encoded(self, key: Hashable) -> bytes:
+        """Encode a key. Raises `EncodingError` if it can't be stored as a key."""
+        seen = self._seen.get(key) if type(key) is str else None  # 1 and 1.0 are equal, but are encoded differently
+        if seen is None:
+            return self._keyspace.encode(key)
+        return seen if isinstance(seen, bytes) else seen.key
+
+    def found(self, key: Hashable) -> bytes | None:
+        """Encode a key for a lookup. Returns None if the dict can't contain an equal key."""
+        return self.encoded(key) if type(key) is str else self._keyspace.encode_lookup(key)
+
+    def copy_with(self, prefix: str) -> Mapping[Hashable, Item] | None:
+        """Return a copy that `everything` has made and that has all keys with this prefix, or None."""
+        for under, copy in self._copies.items():
+            if prefix.startswith(under):
+                return copy
+        return None
+
+    def everything(self, prefix: str) -> Mapping[Hashable, Item]:
+        """Return a copy of the dict, or of a part that has all keys with this prefix. Later reads use the same copy."""
+        copy = self.copy_with(prefix)
+        if copy is None:
+            copy = in_insertion_order(self.page(prefix, None, None)) if prefix else self._read(self._machine.copy)
+            self._copies[prefix], self.whole = copy, True
+        return copy
+
+    def count(self, present: Mapping[Hashable, bool]) -> int:
+        """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
+        whether the key now exists."""
+        machine = self._machine
+        count = self._read(
+            lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
+        )
+        self.whole = True
+        return count
+
+    def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
+        """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
+        # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
+        revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
+        same = revision == self.revision and self._machine.readable is self._readable
+        if not same and (self._seen or self.whole):
+            self.changed = self._compare() or []
+            raise Changed
+        self.revision, self.whole = revision, True
+        return found
+
+    def _read(self, read: Callable[[], Result]) -> Result:
+        """Call `read`, and return its result. Raises `Changed` if anything that the transaction read earlier has
+        changed since then."""
+        settled, (readable, found, changed) = within_a_step(
+            self._machine, lambda: (self._machine.readable, read(), self._compare())
+        )
+        if changed is not None:
+            self.changed = changed
+            raise Changed
+        self.revision, self._readable = settled, readable
+        return found
+
+    def _compare(self) -> list[Hashable] | None:
+        """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
+        has changed."""
+        machine = self._machine
+        if machine.revision == machine.settled == self.revision and machine.readable is self._readable:
+            return None
+        keys = []
+        for key, seen in self._seen.items():
+            present = machine.find(key)
+            if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
+                keys.append(key)
+        return keys if keys or self.whole else None

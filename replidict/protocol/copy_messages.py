@@ -1,0 +1,370 @@
+"""The messages between a process that keeps a copy of the dict and its host, the process that runs the node.
+
+An *attached* process is on the same machine as the host. A *connected* process reaches it over the network.
+
+Rules:
+
+1. Both sides run as the same user, or have authenticated, and trust each other. Even so, each side closes the
+   connection if it receives an invalid message.
+2. The two processes may run different releases. They check compatibility by exchanging `Attach` and its answer,
+   `Attached` or `AttachRefused`. So every release must be able to read these three messages: new fields may only be
+   added at the end. `Leave` and `GiveWay` never change. All other messages may change when `VERSION` is increased.
+3. A connected process exchanges `Connect` and `Connected` instead, to which the same applies. It has decoders of its
+   own, and none of its messages can carry the node's secret or settings, or make the node write a file.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from replidict import errors
+from replidict.errors import ReplidictError
+from replidict.options import VOTER_COUNT, Options
+from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
+from replidict.status import Member, Status
+
+VERSION = 1
+
+
+class _AttachMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The base class of all messages."""
+
+
+class SecuritySettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The arguments of `ReplicatedDict` that decide who can connect to the node."""
+
+    listen: str | None
+    tls: dict[str, Any] | None
+    secret: bytes | None
+    insecure: bool
+
+    def __repr__(self) -> str:
+        return "SecuritySettings(...)"  # without the secret
+
+    def differences(self, other: SecuritySettings) -> list[str]:
+        """Return the names of the arguments that differ."""
+        # Compare them encoded, because a message turns a tuple into a list.
+        return [name for name in self.__struct_fields__ if encode(getattr(self, name)) != encode(getattr(other, name))]
+
+
+class NodeSettings(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The settings with which a node process opens its node: the validated arguments that the program gave to
+    `ReplicatedDict`."""
+
+    address: str
+    listen: str | None
+    founders: list[str]
+    join: str | None
+    voter: bool
+    timeout: float
+    tls: dict[str, Any] | None
+    """The keyword arguments for `TLS`."""
+    secret: bytes | None
+    insecure: bool
+    options: Options
+    own_codec: bool
+    """Whether the program has its own `codec=`, which the node process must ask a program to run."""
+    leader_priority: int = 1
+    discover: list[str] | None = None
+    """None without `discover=`. Empty if that is a function, which the node process must ask a program to call."""
+    voter_count: int = VOTER_COUNT
+
+    @property
+    def security(self) -> SecuritySettings:
+        """The settings that decide who can connect to the node."""
+        return SecuritySettings(self.listen, self.tls, self.secret, bool(self.insecure))
+
+    def __repr__(self) -> str:
+        return f"NodeSettings({self.address!r}, ...)"  # without the secret
+
+
+class Attach(_AttachMessage, frozen=True, tag=1):
+    """A request to attach to the node. The fields from `cluster_id` to `leases` are set only if the process was
+    attached before."""
+
+    version: int
+    release: str
+    pid: int
+    cluster_id: str = ""
+    """The cluster of the node to which the process was attached."""
+    node_id: str = ""
+    """The id of that node."""
+    applied: int = 0
+    """The index of the last log entry that the process's copy includes."""
+    leases: list[int] = []
+    """The leases that the process holds."""
+    in_use: bool | None = None
+    """Whether the program uses the dict. If False, the process gets an answer but no log entries, and sends `Attach`
+    again on first use. None means that the process runs release 0.2.0: its dict is always in use, and it can't read
+    `Logged`."""
+
+
+class Forward(_AttachMessage, frozen=True, tag=2):
+    """A command to append to the log. There is no answer. Once the node has applied the command, the process receives
+    it in `Entries`."""
+
+    command: bytes
+
+
+class AskIndex(_AttachMessage, frozen=True, tag=3):
+    """A request for a read index. A linearizable read waits until the process's copy includes this index. Answer:
+    `Reply`, whose `index` is None if the node can't get a read index at the moment."""
+
+    number: int
+
+
+class ChangeMembers(_AttachMessage, frozen=True, tag=4):
+    """A request to change the members or transfer leadership. `seconds` is the timeout. Answer: `Reply`."""
+
+    number: int
+    change: AddMember | RemoveMember | TransferTo
+    seconds: float
+
+
+class GetMembers(_AttachMessage, frozen=True, tag=5):
+    """A request for the members of the cluster. Answer: `Reply`."""
+
+    number: int
+
+
+class MakeBackup(_AttachMessage, frozen=True, tag=6):
+    """A request to make a backup. Answer: `Reply`."""
+
+    number: int
+    path: str
+
+
+class Report(_AttachMessage, frozen=True, tag=7):
+    """Statistics that the process sends in answer to `NodeStatus`."""
+
+    watchers: int
+    """The number of open watches."""
+    times: dict[int, int]
+    """A histogram of the process's write durations (see `Statistics.times`)."""
+    applied: int
+    """The index of the last log entry that the process's copy includes."""
+
+
+class Leave(_AttachMessage, frozen=True, tag=8):
+    """The process has closed its dict. The host then closes the connection: immediately if other processes use the
+    node, otherwise after it has released the node's directory. The process waits until the connection is closed."""
+
+
+class GiveWay(_AttachMessage, frozen=True, tag=9):
+    """Sent by `replidict serve`, which wants to run the node itself. If the host is a node process, it closes the node,
+    and sends the file descriptors that hold the directory's lock. If the host is another `replidict serve`, it answers
+    `AttachRefused`."""
+
+
+class OfferCodec(_AttachMessage, frozen=True, tag=10):
+    """The first message of a connection on which a program converts values for a node process (see `codec_relay`). From
+    then on, the node process sends `Convert`, and the program answers `Converted`."""
+
+
+class OfferDiscover(_AttachMessage, frozen=True, tag=13):
+    """Like `OfferCodec`, for a program's `discover=` function. The node process sends the same message whenever it
+    needs the addresses, and the program answers `Discovered`."""
+
+
+class Connect(_AttachMessage, frozen=True, tag=11):
+    """The first message of a connected process. Answer: `Connected` and `Pong`, or `AttachRefused`."""
+
+    version: int
+    release: str
+    identity: str
+    """The identity of the cluster, or an empty str if this is the process's first connection."""
+    applied: int
+    """The index of the last log entry whose effects the process may have seen."""
+    has_copy: bool
+    """Whether the process has the state at `applied`. If not, it needs the whole state, at that index or later."""
+    sent: float
+    """As in `Ping`."""
+
+
+class Ping(_AttachMessage, frozen=True, tag=12):
+    """Asks the node for the time, and shows that a connected process is alive. Answer: `Pong`."""
+
+    sent: float
+    """When this message was sent, on the process's own clock."""
+
+
+class Convert(_AttachMessage, frozen=True):
+    """A request to convert a value from the program's codec to the built-in one or, with `to_stored`, the reverse."""
+
+    data: bytes
+    to_stored: bool
+    fully_labelled: bool = False
+    """Whether the dict is fully labelled (see `custom_codec`)."""
+
+
+class Converted(_AttachMessage, frozen=True):
+    """The converted value, or the reason why it can't be converted."""
+
+    data: bytes
+    error: str = ""
+
+
+class Discovered(_AttachMessage, frozen=True):
+    """What a program's `discover=` function has returned, or why it has failed."""
+
+    addresses: list[str]
+    error: str = ""
+
+
+Request = ChangeMembers | GetMembers | MakeBackup
+FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec | OfferDiscover
+FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report
+
+
+class Attached(_AttachMessage, frozen=True, tag=1):
+    """Confirms that the process is attached, and identifies the node."""
+
+    cluster_id: str
+    node_id: str
+    address: str
+    settings: NodeSettings | None = None
+    """The settings with which to restart the node process after a crash. None if `replidict serve` runs the node."""
+    alone: bool = False
+    """Whether the node founded its cluster alone, and no other node has ever been a member."""
+    security: SecuritySettings | None = None
+    """The security settings with which the node runs. None if the host's release is older than 0.4.0."""
+    wants_codec: bool = False
+    """Whether a program with a custom codec should send `OfferCodec`."""
+    wants_discover: bool = False
+    """Whether a program whose `discover=` is a function should send `OfferDiscover`."""
+
+
+class AttachRefused(_AttachMessage, frozen=True, tag=2):
+    """The process can't attach; `why` is the reason. `try_again` is set if a retry may soon succeed. Also sent to an
+    attached process if the node has failed."""
+
+    why: str
+    try_again: bool = False
+
+
+class StateHeader(_AttachMessage, frozen=True, tag=3):
+    """The state at `index`, except for its rows: they follow in `Rows` messages (see `StateMachine.load`)."""
+
+    index: int
+    revision: int
+    next_position: int
+    sessions: list[tuple[int, int, int, list[tuple[int, list[Any]]]]]
+    kept: dict[str, bytes]
+
+
+Row = tuple[int, bytes, bytes, int]
+"""The position, key, value and revision of an item."""
+
+
+class Rows(_AttachMessage, frozen=True, tag=4):
+    """Rows of the state, in order. `last` is True if no more rows follow."""
+
+    rows: list[Row]
+    last: bool
+
+
+class Entries(_AttachMessage, frozen=True, tag=5):
+    """The commands of consecutive log entries that the node has applied. `first` is the index of the first entry."""
+
+    first: int
+    commands: list[bytes]
+
+
+class NodeStatus(_AttachMessage, frozen=True, tag=6):
+    """The status of the node and its cluster."""
+
+    route: int | None
+    """A number that changes whenever the node's connection to the leader does. None while there is no connection."""
+    status: Status
+    clock: int
+    """The cluster's time in milliseconds, at the moment `at`."""
+    at: float
+    """The time on this machine's clock when the cluster's time was `clock`."""
+    fresh_as_of: float
+    """The node's copy includes every write that was acknowledged before this time, on this machine's clock."""
+    too_high: str
+    """The error message for writes that need a higher feature level than the cluster has."""
+    final: bool
+    """Whether writes that need a higher feature level fail immediately instead of waiting for their timeout."""
+    disk_full: bool = False
+    """Whether the cluster has no room for more values."""
+    expired: int = 0
+    """If this is not 0, the next log entry is a `Tick` with this time. The keys that the `Tick` will remove must
+    already be hidden from readers."""
+    frees_room: bool = False
+    """Whether the node is still deleting the rows of removed keys."""
+
+
+class Reply(_AttachMessage, frozen=True, tag=7):
+    """The answer to a request: either the result, or an error's name and message."""
+
+    number: int
+    index: int | None = None
+    members: list[Member] = []
+    backup: tuple[str, int, int, int, int] | None = None
+    """The fields of a `node.backups.Backup`."""
+    error: str = ""
+    text: str = ""
+
+
+class Logged(_AttachMessage, frozen=True, tag=8):
+    """A log record of the node process."""
+
+    name: str
+    level: int
+    text: str
+
+
+class Connected(_AttachMessage, frozen=True, tag=9):
+    """Confirms that the process is connected. `address` is the node's."""
+
+    identity: str
+    address: str
+
+
+class Pong(_AttachMessage, frozen=True, tag=10):
+    """The answer to `Ping`. The node made it after the time `echo` on the process's clock."""
+
+    echo: float
+    clock: int
+    """The cluster's time in milliseconds."""
+    index: int
+    age: float
+    """A copy that has applied the log up to `index` includes every write that was acknowledged at least this many
+    seconds before the node made this message."""
+
+
+ToCopy = AttachRefused | StateHeader | Rows | Entries | NodeStatus | Reply
+ToConnected = ToCopy | Connected | Pong
+FromNode = ToCopy | Attached | Logged
+
+encode = msgspec.msgpack.Encoder().encode
+decode_from_attached = msgspec.msgpack.Decoder(FromAttached).decode
+decode_from_node = msgspec.msgpack.Decoder(FromNode).decode
+decode_from_connected = msgspec.msgpack.Decoder(FromConnected).decode
+decode_to_connected = msgspec.msgpack.Decoder(ToConnected).decode
+decode_convert = msgspec.msgpack.Decoder(Convert).decode
+decode_converted = msgspec.msgpack.Decoder(Converted).decode
+decode_discovered = msgspec.msgpack.Decoder(Discovered).decode
+decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
+
+
+def error_reply(number: int, error: ReplidictError | ValueError | OSError) -> Reply:
+    """Return the answer to a request that has raised an error."""
+    return Reply(number, error=type(error).__name__, text=str(error))
+
+
+def raise_error(reply: Reply) -> None:
+    """Raise the error that an answer reports, if any. Unknown error names become `ReplidictError`."""
+    if reply.error:
+        raise _OTHERS.get(reply.error, getattr(errors, reply.error, ReplidictError))(reply.text)
+
+
+class AttachOnlyError(ReplidictError):
+    """The directory belongs to a member of a cluster, and the program has not given its `address`. So the program can't
+    run the node itself. It can only attach while another program runs the node."""
+
+
+_OTHERS: dict[str, type[Exception]] = {each.__name__: each for each in (ValueError, FileExistsError, AttachOnlyError)}

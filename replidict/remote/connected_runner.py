@@ -1,0 +1,147 @@
+"""The program's side of `connect`: opens the link to the cluster, and makes backups on this machine."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from functools import partial
+from pathlib import Path
+
+from pysyncobj.poller import Poller, createPoller
+from typing_extensions import override
+
+from replidict.client import Client, UnreachableError
+from replidict.copy.runner import RegularWork
+from replidict.errors import ReplidictError, raise_copy, waits_for_itself
+from replidict.machine.codec import Codec
+from replidict.options import Options
+from replidict.protocol.peer_messages import Change, RemoveMember
+from replidict.remote.admin import RemoteAdmin
+from replidict.remote.network_link import RETRY_PAUSE, NetworkLink
+from replidict.remote.remote_copy import RemoteCopy
+from replidict.remote.remote_runner import RemoteRunner
+from replidict.runtime import watchdog
+from replidict.runtime.fork_hooks import workers_will_be_forked
+from replidict.runtime.threads import clock, in_node_thread
+from replidict.security import Security, is_same
+from replidict.storage.backup import Backup, not_made
+from replidict.storage.directory import new_file
+from replidict.storage.snapshot import Snapshot, check
+from replidict.transport.process_connections import TcpDialer
+
+CHECK_INTERVAL = 0.05
+"""How often `connect` checks whether it is still worth waiting, in seconds."""
+
+
+def link_of(copy: RemoteCopy) -> NetworkLink:
+    """Return the link of a connected process."""
+    assert isinstance(copy.link, NetworkLink)
+    return copy.link
+
+
+class ConnectedAdmin(RemoteAdmin):
+    """Also makes backups, which it downloads over a connection of their own."""
+
+    def __init__(self, copy: RemoteCopy, timeout: float, security: Security) -> None:
+        super().__init__(copy, timeout)
+        self._security = security
+
+    @override
+    def change(self, change: Change, seconds: float) -> None:
+        """A node that is removed stops before it can answer, so ask another one."""
+        if isinstance(change, RemoveMember) and not in_node_thread():
+            self.copy.look(partial(self._avoid, change.address))
+        super().change(change, seconds)
+
+    def _avoid(self, address: str) -> None:
+        link = link_of(self.copy)
+        if link.accepted and not link.alone and is_same(link.address, address):
+            link.move_on("it is being removed")
+
+    def make(self, path: str | os.PathLike[str]) -> Backup:
+        """Write a backup to a new file on this machine. It includes everything that this process has seen."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "no backup was made")
+        self.copy.await_copy()
+        try:
+            with new_file(path) as (temporary, target):
+                made = self._download(temporary, target)
+        except FileExistsError:
+            raise
+        except OSError as error:
+            raise not_made(Path(path), error) from error
+        return Backup(target, made.revision, made.index, made.keys, made.size)
+
+    def _download(self, temporary: Path, target: Path) -> Snapshot:
+        """Download a backup. Try again if the node fails, or if it is behind this process's copy."""
+        link, deadline = link_of(self.copy), clock() + self._timeout
+        revision = self.copy.machine.revision
+        while True:
+            try:
+                with Client(link.dialed, security=self._security, timeout=self._timeout) as client:
+                    client.download_backup(temporary)
+                if not link.accepted:
+                    raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
+                if (made := check(temporary)).revision >= revision:
+                    return made
+                why = f"{client.address} has not caught up with this process yet"
+            except UnreachableError as error:
+                why = str(error)
+            temporary.unlink(missing_ok=True)
+            if self.copy.failure is not None:
+                raise_copy(self.copy.failure)
+            if clock() >= deadline:
+                raise ReplidictError(f"{target}: no backup was made: {why}")
+            time.sleep(RETRY_PAUSE)
+
+
+class ConnectedRunner(RemoteRunner):
+    """One program's connection to a cluster, and its copy of the dict."""
+
+    path = Path(os.devnull)
+    """A connected process has no directory, and so no files."""
+
+    def __init__(
+        self, addresses: list[str], security: Security, codec: Codec, options: Options, timeout: float
+    ) -> None:
+        """Connect, and wait for the copy. In a uWSGI process that has yet to fork, that is left to the first use.
+
+        Raises `SecurityError` if the credentials are wrong, or `ReplidictError` if no node accepts this process within
+        `timeout` seconds.
+        """
+        self._security = security
+        link = partial(
+            NetworkLink, addresses=addresses, network=partial(_network, security), clock=clock, rng=random.Random()
+        )
+        super().__init__(",".join(addresses), codec, options, timeout, link)
+        try:
+            if not workers_will_be_forked():
+                self._await_copy()
+        except BaseException:
+            self.close()
+            raise
+
+    @override
+    def _begin(self) -> None:
+        super()._begin()
+        self.cluster = self.backups = ConnectedAdmin(self.copy, self._timeout, self._security)
+        # After a failover, the copy's thread may be busy loading the state just when a lease runs out.
+        self._helpers.append(RegularWork("leases", self.copy.leases.end_overdue, watchdog.INTERVAL))
+
+    def _await_copy(self) -> None:
+        """A large dict may take longer than the timeout, so this keeps waiting while the state is arriving."""
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "nothing was connected")
+        copy, link, deadline = self.copy, link_of(self.copy), clock() + self._timeout
+        loaded = copy.call(lambda: None, reads=True)
+        while not loaded.wait(CHECK_INTERVAL):
+            is_late = clock() >= deadline and not copy.is_receiving_state
+            if (is_late or link.has_wrong_credentials) and not copy.is_readable:
+                raise copy.copy_timeout(self._timeout)
+        loaded.result()
+
+
+def _network(security: Security) -> tuple[Poller, TcpDialer]:
+    poller = createPoller("auto")
+    return poller, TcpDialer(poller, security)

@@ -1,0 +1,261 @@
+"""The link between a copy of the dict and its host, the process that runs the node.
+
+A link has the same interface as the Raft engine (`Consensus`), so the other parts of a copy work with either of them.
+
+Rules:
+
+1. A command may be lost when the connection breaks, or when the node's own connection to the leader does. In both
+   cases `route` changes, and `Proposals` sends the command again.
+2. If the connection is lost, a request for a read index is answered with None, and `Reads` retries it.
+"""
+
+from __future__ import annotations
+
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from math import inf
+from typing import Protocol, TypeVar
+
+import msgspec
+from pysyncobj.poller import Poller
+
+from replidict.copy.leases import HeldLeases
+from replidict.errors import ReplidictError, StorageError
+from replidict.machine.state_machine import StateMachine
+from replidict.protocol import copy_messages as msg
+from replidict.runtime.threads import Latch
+from replidict.runtime.watchdog import Stuck
+from replidict.status import Status
+from replidict.transport.framing import FrameConnection, WireError
+
+Decoded = TypeVar("Decoded")
+
+
+class LinkedCopy(Protocol):
+    """What a link needs from its `RemoteCopy`."""
+
+    is_readable: bool
+    leases: HeldLeases
+    stuck: Stuck | None
+    read_only: StorageError | None
+
+    @property
+    def is_receiving_state(self) -> bool:
+        """Whether the node is in the middle of sending the whole state."""
+
+    def on_accepted(self) -> None:
+        """Called when a node has accepted this process."""
+
+    def on_disconnected(self) -> None:
+        """Called when the connection is dropped."""
+
+    def on_message(self, message: msg.Entries | msg.NodeStatus | msg.StateHeader | msg.Rows | msg.Reply) -> None:
+        """Called with each message that doesn't concern the link itself."""
+
+    def become_read_only(self, why: str) -> None:
+        """Fail all writes from now on."""
+
+
+class NodeLink(ABC):
+    """A process's link to its host. Only the thread that runs this process's copy may change it."""
+
+    lease_until = -inf
+    is_leader = False
+    copy: LinkedCopy
+
+    def __init__(
+        self, machine: StateMachine, poller: Poller, address: str, clock: Callable[[], float], rng: random.Random
+    ) -> None:
+        self.poller, self.address, self.clock, self.rng = poller, address, clock, rng
+        self.connection: FrameConnection | None = None
+        self.accepted = False
+        """Whether the host has accepted this process on this connection."""
+        self.last_status: msg.NodeStatus | None = None
+        """The most recent status report from the node, perhaps received on an earlier connection."""
+        self.reported = Latch()
+        """Set when the first status report arrives. It is also set when this copy stops, so that nobody keeps waiting
+        for a report."""
+        self._route: int | None = None
+        """The number of the node's route to the leader, as last reported on this connection."""
+        self._machine = machine
+        self._connections = 0
+        self._number = 0
+        self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
+        self.state = self.forwarding = self.read_index = self
+
+    # -- the interface of the engine ----------------------------------------------------------------------------------
+
+    @property
+    def leader(self) -> str | None:
+        """Address of the leader, if it is known."""
+        return None if self.last_status is None or not self.accepted else self.last_status.status.leader
+
+    @property
+    def term(self) -> int:
+        """The node's term according to its last status report, or 0 before the first report."""
+        return 0 if self.last_status is None else self.last_status.status.term
+
+    @property
+    def last_applied(self) -> int:
+        """The index of the last entry that this copy includes."""
+        return self._machine.applied_index
+
+    commit_index = last_applied
+
+    @property
+    @abstractmethod
+    def fresh_as_of(self) -> float:
+        """This copy includes every write that was acknowledged before this time."""
+
+    def route(self) -> object:
+        """Return a value that identifies the current route to the leader, or None if there is no route (rule 1)."""
+        return None if self._route is None else (self._connections, self._route)
+
+    def has_room(self, size: int) -> bool:
+        """Whether the cluster can store `size` more bytes of values, according to the node's last report. Other
+        processes may use up the space first, so the node checks again."""
+        if self.last_status is None:
+            return True
+        room = self.last_status.status.room_bytes if self.alone else None
+        return not self.last_status.disk_full and (room is None or size <= room)
+
+    @property
+    def frees_room(self) -> bool:
+        """Whether the node is still deleting the rows of removed keys, according to its last report."""
+        return self.last_status is not None and self.last_status.frees_room
+
+    @property
+    def alone(self) -> bool:
+        """Whether the node has no peers."""
+        return self.last_status is None or not self.last_status.status.peers
+
+    def send(self, command: bytes) -> bool:
+        """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
+        return self.post(msg.Forward(command))
+
+    def ask(self, answer: Callable[[int | None], None]) -> None:
+        """Request a read index, and call `answer` with it, or with None if the request fails."""
+        if not self.request(msg.AskIndex, lambda reply: answer(None if reply is None else reply.index)):
+            answer(None)
+
+    # -- the connection -----------------------------------------------------------------------------------------------
+
+    def request(
+        self, make: Callable[[int], msg.Request | msg.AskIndex], answer: Callable[[msg.Reply | None], None]
+    ) -> bool:
+        """Send a request to the host. `make` creates the message from the request's number. `answer` is called with the
+        host's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
+        connection."""
+        self._number += 1
+        if not self.post(make(self._number)):
+            return False
+        self._requests[self._number] = answer
+        return True
+
+    def post(self, message: msg.FromAttached | msg.FromConnected) -> bool:
+        """Send a message to the host. Returns False if there is no connection."""
+        if self.connection is None or not self.accepted or self.connection.dead:
+            return False
+        self.connection.send(msg.encode(message))
+        return True
+
+    def _introduce(self, connection: FrameConnection, hello: msg.Attach | msg.Connect) -> None:
+        """Use this new connection, and introduce this process to the host."""
+        self.connection, self.accepted = connection, False
+        self._connections += 1
+        connection.send(msg.encode(hello))
+
+    def leave(self) -> None:
+        """Disconnect from the host. Called when this copy stops."""
+        self.reported.set()
+        self.lost()
+
+    def lost(self) -> None:
+        """Drop the connection, and answer its pending requests with None."""
+        if self.connection is not None:
+            self.connection.close()
+        self.connection, self.accepted, self._route = None, False, None
+        self.copy.on_disconnected()
+        requests, self._requests = self._requests, {}
+        for answer in requests.values():
+            answer(None)
+
+    def on_status(self, message: msg.NodeStatus) -> None:
+        """Store a status report from the node."""
+        self.last_status, self._route = message, message.route
+        self.reported.set()
+
+    def on_reply(self, message: msg.Reply) -> None:
+        """Pass the answer to a request on to its caller."""
+        answer = self._requests.pop(message.number, None)
+        if answer is not None:
+            answer(message)
+
+    # -- what differs between the two kinds of link -------------------------------------------------------------------
+
+    @abstractmethod
+    def step(self) -> None:
+        """Check the connection, and look for a node if there is none. An exception stops the copy."""
+
+    @property
+    @abstractmethod
+    def due(self) -> float:
+        """The time at which `step` must be called next."""
+
+    @abstractmethod
+    def cluster_time(self) -> int:
+        """Return the cluster's time in milliseconds, or 0 if it is not known yet. Thread-safe."""
+
+    @abstractmethod
+    def unreachable(self, seconds: float) -> ReplidictError:
+        """Return the error for a caller that has waited for `seconds`, while no node has accepted this process."""
+
+    @property
+    @abstractmethod
+    def needed(self) -> str:
+        """The part of an error message that says what to check if no node can be reached."""
+
+    @abstractmethod
+    def own_status(self, status: Status) -> Status:
+        """Return the node's status as this process shows it."""
+
+    @abstractmethod
+    def for_child(self) -> NodeLink:
+        """Return a new link for a forked child."""
+
+
+def decoded(decode: Callable[[bytearray], Decoded], body: bytearray) -> Decoded:
+    """Decode a message from the node. Raises `WireError` if it is invalid."""
+    try:
+        return decode(body)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise WireError("protocol", f"can't decode a message of the node: {error}") from error
+
+
+class ReportedCluster:
+    """The cluster's feature level and its clock, as the host's node reports them."""
+
+    def __init__(self, machine: StateMachine, link: NodeLink) -> None:
+        self._machine, self._link = machine, link
+
+    @property
+    def current(self) -> int:
+        """The feature level, as of the last log entry that this copy has applied."""
+        return self._machine.level
+
+    def refusal(self, needed: int) -> str | None:
+        """Return why a write that needs a higher feature level must be refused, or None if the cluster may soon reach
+        that level."""
+        last_status = self._link.last_status
+        return last_status.too_high if last_status is not None and last_status.final else None
+
+    def why_not(self, needed: int) -> str:
+        """Return the error message for a write that needs a higher level than the cluster has."""
+        last_status = self._link.last_status
+        known = last_status.too_high if last_status is not None else ""
+        return known or "the process that runs the node does not know this kind of write: give it this release, too"
+
+    def now(self) -> int:
+        """Return the cluster's time in milliseconds."""
+        return max(self._machine.coordination.clock.now, self._link.cluster_time())

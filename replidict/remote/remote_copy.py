@@ -1,0 +1,248 @@
+"""The copy of the dict in an attached or connected process: it applies the log entries that the host's node sends.
+
+Rules:
+
+1. The copy applies the same entries as the node, in the same order, to the same kind of state machine. So it has the
+   same results, changes, locks and deadlines, without asking the node.
+2. The copy never returns to an older state. A restarted node, or another member, may be behind the copy. Until the
+   node has caught up, it sends nothing to the copy.
+3. The copy has its own session, leases and locks, which outlive the node's process. Unanswered writes are resent to
+   the next process that runs the node, and are applied only once.
+4. Readers wait until the copy has received its first state.
+
+The two kinds of process differ only in their link to the node: a `LocalLink` or a `NetworkLink`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+from threading import get_ident
+from typing import Any
+
+from typing_extensions import override
+
+from replidict.copy.dict_copy import OF_PARENT, DictCopy
+from replidict.copy.locks import holder_at
+from replidict.errors import ReplidictError, raise_copy, waits_for_itself
+from replidict.machine.codec import Codec
+from replidict.machine.outcomes import Session
+from replidict.machine.state_machine import LoadedState, StateMachine
+from replidict.options import Options
+from replidict.protocol import copy_messages as msg
+from replidict.remote.link import NodeLink, ReportedCluster
+from replidict.runtime.threads import in_node_thread
+from replidict.status import Status
+from replidict.transport.framing import WireError
+
+
+class RemoteCopy(DictCopy):
+    """The copy of one attached or connected process. A forked child uses the same object, reset by
+    `restart_after_fork`."""
+
+    link: NodeLink
+
+    def __init__(
+        self, codec: Codec, options: Options, wake: Callable[[], None], link: Callable[[StateMachine], NodeLink]
+    ) -> None:
+        """`link` creates the connection to the node for this copy's state machine."""
+        self._options = options
+        machine = StateMachine(codec, options.history_entries)
+        self._begin(machine, link(machine), wake)
+
+    def _begin(self, machine: StateMachine, link: NodeLink, wake: Callable[[], None]) -> None:
+        self.link, link.copy = link, self
+        self.feature_level = self.cluster_clock = ReportedCluster(machine, link)
+        super().__init__(machine, link, self.feature_level, self._options, wake)
+        self._state: msg.StateHeader | None = None
+        self._rows: list[tuple[int, bytes, bytes, int]] = []
+        self.withhold_copy()  # rule 4
+
+    def restart_after_fork(self, wake: Callable[[], None]) -> None:
+        """Start afresh in a forked child. Everything here belongs to the parent, and the fork may have happened in the
+        middle of a change to the copy."""
+        self.leases.abandon(OF_PARENT)
+        self.locks.abandon(OF_PARENT)
+        for waiter in list(self.history.waiters.opened):
+            waiter.closed = True
+        failure = self.failure
+        self._begin(self.machine, self.link.for_child(), wake)
+        if failure is not None:
+            self.fail_calls(failure)
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    @property
+    @override
+    def is_loading(self) -> bool:
+        return not self.is_readable
+
+    @override
+    def copy_timeout(self, seconds: float) -> ReplidictError:
+        return super().copy_timeout(seconds) if self.link.accepted else self.link.unreachable(seconds)
+
+    @property
+    def is_receiving_state(self) -> bool:
+        """Whether the node is in the middle of sending the whole state."""
+        return self._state is not None
+
+    def await_report(self) -> None:
+        """Wait until the node has reported its status, for at most `timeout` seconds.
+
+        Raises `ReplidictError` if no report arrives in time. If this copy has stopped, raises the error that stopped
+        it.
+        """
+        if in_node_thread():
+            raise waits_for_itself(ReplidictError, "the node has not reported its status yet")
+        self._wake()
+        if not self.link.reported.wait(self.timeout):
+            raise self.copy_timeout(self.timeout)
+        if self.failure is not None:
+            raise_copy(self.failure)
+
+    @property
+    @override
+    def needed(self) -> str:
+        if self.link.accepted and self.link.last_status is not None:
+            return super().needed
+        return self.link.needed
+
+    @override
+    def status(self) -> Status:
+        last_status, machine = self.link.last_status, self.machine
+        if last_status is None:
+            raise ReplidictError("this process has not reached its node yet")
+        changed: dict[str, Any] = {"gil_wait": self.gil.wait}
+        if not self.link.accepted or self.failure is not None:
+            changed |= {"is_leader": False, "leader": None, "connected": ()}
+        if self.failure is not None:
+            changed["role"] = "stopped"
+        if self.is_readable:
+            changed |= {
+                "commit_index": max(last_status.status.commit_index, machine.applied_index),
+                "applied_index": machine.applied_index,
+                "revision": machine.shown_revision,
+                "keys": len(machine.items),
+                "feature_level": machine.level,
+                "watchers": self.history.watchers,
+                "leases": len(machine.coordination.leases.open),
+                "locks": machine.coordination.locks.holders,
+                "waiting": machine.coordination.locks.waiters,
+                "expired": machine.coordination.expired,
+            }
+        return self._with_faults(self.link.own_status(replace(last_status.status, **changed)))
+
+    # -- the copy's thread --------------------------------------------------------------------------------------------
+
+    @override
+    def step(self) -> None:
+        self.link.step()
+        self.step_end.stepping = get_ident()
+        try:
+            self._answer_calls()
+            if self.read_only is None:
+                self.locks.step()
+                self.leases.step()
+                self.proposals.step()
+                self.reads.step()
+            last_status, machine = self.link.last_status, self.machine
+            self.reads.ahead = (
+                last_status is not None
+                and last_status.expired > 0
+                and last_status.status.applied_index == machine.applied_index
+                and machine.hide_expired(last_status.expired)
+            )
+            self.reads.release()
+            self.history.wake()
+            if last_status is not None:
+                self.statistics.sample(self.machine.revision, last_status.status.term, last_status.status.leader)
+        finally:
+            self.step_end.end()
+
+    @override
+    def idle_until(self) -> float:
+        if self.read_only is not None:
+            return -inf if self._calls else inf
+        if self.proposals.waiting or self.reads.waiting or self.leases.changed or self._calls:
+            return -inf
+        return min(self.link.due, self.reads.next_deadline(), self.leases.due)
+
+    @override
+    def is_due(self, due: float) -> bool:
+        return True
+
+    def on_accepted(self) -> None:
+        """Called when a node has accepted this process."""
+        self.locks.holder = holder_at(self.link.address)
+
+    def on_disconnected(self) -> None:
+        """Drop the part of the state that has arrived so far."""
+        self._state, self._rows = None, []
+
+    def on_message(self, message: msg.Entries | msg.NodeStatus | msg.StateHeader | msg.Rows | msg.Reply) -> None:
+        """Handle a message from the node. Raises `WireError` if it is out of order."""
+        match message:
+            case msg.Entries(first, commands):
+                self._apply(first, commands)
+            case msg.NodeStatus():
+                self.link.on_status(message)
+                self._report()
+                self.proposals.waiting = True  # the route may have changed
+            case msg.StateHeader():
+                self._state, self._rows = message, []
+            case msg.Rows(rows, last):
+                self._rows += rows
+                if last:
+                    self._load()
+            case msg.Reply():
+                self.link.on_reply(message)
+
+    def _apply(self, first: int, commands: list[bytes]) -> None:
+        """Apply entries that the host has sent (rule 1)."""
+        machine = self.machine
+        if first != machine.applied_index + 1 or not self.is_readable:
+            raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
+        for index, command in enumerate(commands, first):
+            outcome = machine.apply(index, command)
+            if outcome is not None:
+                self.on_outcome(outcome)
+        self.on_changes(machine.take_changes())
+        self.history.follow()
+
+    def _load(self) -> None:
+        state, machine = self._state, self.machine
+        if state is None or (self.is_readable and state.index < machine.applied_index):
+            raise WireError("protocol", "a state that is older than this copy")
+        loaded = LoadedState(
+            self._rows,
+            ((number, Session(sequence, used, tuple(replies))) for number, sequence, used, replies in state.sessions),
+            index=state.index,
+            revision=state.revision,
+            next_position=state.next_position,
+            system_rows=state.kept.items(),
+        )
+        machine.load(loaded)
+        self.on_snapshot_installed()
+        self._report()  # the host keeps all log entries after this state until it gets this report
+        if not self.is_readable:
+            self.show_copy()
+        self._state, self._rows = None, []  # last, so that a caller who waits for the copy sees no gap
+
+    def _report(self) -> None:
+        """Tell the node how many watchers this process has, how long its writes took, and what it has applied."""
+        self.link.post(msg.Report(self.history.watchers, self.statistics.times(), self.machine.applied_index))
+
+    @override
+    def stop(self, failure: ReplidictError) -> None:
+        self.stuck = None
+        self.fail_calls(failure)
+        self.step_end.stepping = get_ident()
+        self._refuse_calls(failure)
+        # `leave` answers the pending read index requests, so call it before `reads.stop`, which discards them.
+        self.link.leave()
+        self.proposals.stop(failure)
+        self.reads.stop(failure)
+        self.history.waiters.wake_all()
+        self.leases.stop(str(failure))
+        self.step_end.end()

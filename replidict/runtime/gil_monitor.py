@@ -1,0 +1,123 @@
+"""Measures how long a node's thread waits for the GIL, and shortens that wait while calls are under way.
+
+Rules:
+
+1. To take a sample, the thread sleeps for a moment and sees how late it gets the GIL back. Only as much of that delay
+   counts as the other threads of the process have spent computing, so that a loaded machine is no busy program.
+2. The program is *busy* if several recent samples lasted about a switch interval or longer. Then some thread keeps the
+   GIL until Python takes it away, which is the only case in which a shorter interval helps. Samples often miss waits
+   as short as a lowered interval, so a program also stays busy while its threads keep using most of a processor.
+3. In a busy program, sockets are used without releasing the GIL, and the switch interval is lowered from the first call
+   until `LINGER` seconds after the last one.
+"""
+
+from __future__ import annotations
+
+import _thread
+import sys
+from collections import deque
+from math import inf
+from time import process_time, sleep, thread_time
+from types import BuiltinFunctionType
+
+from replidict.runtime import nonblocking, switch_interval
+from replidict.runtime.gil import HAS_GIL
+from replidict.runtime.threads import clock
+
+SAMPLE_EVERY = 0.1
+SAMPLES = 10
+"""The figures are means of this many samples, which are taken at least `SAMPLE_EVERY` seconds apart."""
+
+LONG_SAMPLES = 2
+"""The program is busy if at least this many samples were long (rule 2). One could be a garbage collection."""
+
+NAP = 0.0001
+"""How long the thread sleeps for a sample, in seconds. Another thread needs about this long to wake up."""
+
+IDLE_SHARE = 0.1
+"""If the other threads have used less than this share of a processor, the wait is taken to be 0, without a sample."""
+
+BUSY_SHARE = 0.6
+"""A busy program stays busy while the other threads use at least this share of a processor (rule 2)."""
+
+LINGER = 0.5
+"""How long the switch interval stays lowered after the last call, in seconds."""
+
+
+class GilMonitor:
+    """Any thread may read the attributes. Only the node's thread may call the methods."""
+
+    def __init__(self, lowered: float | None) -> None:
+        """`lowered` is `Options.switch_interval`."""
+        self._lowered = lowered
+        # Under gevent, the node shares a thread with the program, and the switch interval has no effect on it.
+        self._enabled = HAS_GIL and isinstance(_thread.start_new_thread, BuiltinFunctionType)
+        self._samples = deque([(0.0, 0.0)] * SAMPLES, SAMPLES)  # as `wait` and `unaided_wait`
+        self._sampled_at, self._others = -inf, 0.0
+        self.wait = 0.0
+        """How long the thread has recently waited each time it needed the GIL, in seconds."""
+        self.unaided_wait = 0.0
+        """How long it would have waited for computing threads if the switch interval had not been lowered."""
+        self.is_busy = False
+        self.restore_at = inf
+        """When `tick` will restore the switch interval."""
+        self.due = -inf
+        """When `tick` next has something to do. Only `restore_at` is worth waking up for."""
+
+    def on_call(self, now: float) -> None:
+        """Lower the switch interval if the program is busy, because a write or a read is under way."""
+        if self.is_busy and self._lowered is not None:
+            self.restore_at = now + LINGER
+            self.due = min(self.due, self.restore_at)
+            switch_interval.lower(self, self._lowered)
+
+    def tick(self, now: float) -> None:
+        """Take a sample and restore the switch interval, if either is due."""
+        if now >= self.restore_at:
+            self._restore()
+        if now >= self._sampled_at + SAMPLE_EVERY and self._enabled:
+            self._sample(now)
+        self.due = min(self.restore_at, self._sampled_at + SAMPLE_EVERY if self._enabled else inf)
+
+    def close(self) -> None:
+        """Undo what this monitor has changed in the process. Idempotent."""
+        nonblocking.keep_gil(self, False)
+        self._restore()
+
+    def _restore(self) -> None:
+        if self.restore_at != inf:
+            self.restore_at = inf
+            switch_interval.restore(self)
+
+    def _sample(self, now: float) -> None:
+        others = _time_of_other_threads()
+        share = (others - self._others) / (now - self._sampled_at)
+        if share < IDLE_SHARE:
+            self._samples.extend([(0.0, 0.0)] * SAMPLES)
+        else:
+            interval, began = sys.getswitchinterval(), clock()
+            sleep(NAP)
+            wait = max(min(clock() - began - NAP, _time_of_other_threads() - others), 0.0)
+            is_long = wait >= 0.8 * interval
+            self._samples.append((wait, scaled_wait(wait, interval, switch_interval.unlowered()) if is_long else 0.0))
+        self._sampled_at, self._others = now, others
+        self.wait, self.unaided_wait = (sum(column) / SAMPLES for column in zip(*self._samples, strict=True))
+        long_samples = sum(unaided > 0 for _, unaided in self._samples)
+        self.is_busy = long_samples >= LONG_SAMPLES or (self.is_busy and share >= BUSY_SHARE)
+        nonblocking.keep_gil(self, self.is_busy)
+
+
+def scaled_wait(wait: float, interval: float, unlowered: float) -> float:
+    """Return how long a wait for the GIL at this switch interval would have been at the unlowered one.
+
+    Each turn of another thread would have been longer. At most one turn per thread is counted. The rest of the wait was
+    presumably spent in a native call, whose length doesn't depend on the interval.
+    """
+    if interval >= unlowered:
+        return wait
+    return wait + min(wait / interval, _thread._count() + 1) * (unlowered - interval)
+
+
+def _time_of_other_threads() -> float:
+    """Return how much processor time the other threads of this process have used, in seconds."""
+    return process_time() - thread_time()

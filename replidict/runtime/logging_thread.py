@@ -1,0 +1,189 @@
+"""Logs from a node's threads without running logging handlers in them, and limits repeated lines."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from functools import partialmethod
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple
+
+from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
+from replidict.runtime.pauses import SLEEP, awake, sleeping, stop_observing
+from replidict.runtime.threads import OWN_THREADS, Latch, await_exit, own_thread_name
+
+# -- logging thread ---------------------------------------------------------------------------------------------------
+#
+# Passes the log records of this package's threads to the logging handlers, in a separate thread.
+#
+# A logging handler holds a lock while it runs. If a handler waited for the dict while the node's thread waited for that
+# lock, the two threads would deadlock. So a node's threads never call handlers. The program's own threads log as usual.
+#
+# Rules:
+#
+# 1. Records are queued with their time, source line and thread, and written in order.
+# 2. `LogWriter.join` waits for the thread only for a limited time, because a handler may block.
+
+
+_JOIN_TIMEOUT = 1.0  # the maximum time that `join` waits, in seconds
+
+LINES_MAX = 10_000
+"""The maximum number of queued lines. Further lines are dropped and counted, so that the queue can't use up all memory
+if a logging handler blocks."""
+
+
+class _Line(NamedTuple):
+    """A queued log line: time, thread, and the arguments of `logging.Logger.makeRecord`."""
+
+    created: float
+    thread: int
+    thread_name: str
+    record: tuple[Any, ...]
+
+
+class Logger:
+    """The subset of `logging.Logger` that this package uses."""
+
+    def __init__(self, name: str) -> None:
+        self._logger = logging.getLogger(name)
+
+    def log(self, level: int, text: str, *arguments: object, error: bool = False) -> None:
+        """Log a line. If `error` is true, include the traceback of the current exception."""
+        writer, thread = _writers[-1] if _writers else None, own_thread_name()
+        if writer is None or thread is None:
+            self._logger.log(level, text, *arguments, exc_info=error, stacklevel=2)
+        elif writer.lines.qsize() < LINES_MAX:
+            frame, what = sys._getframe(1), sys.exc_info() if error else None
+            code = frame.f_code
+            record = self._logger.name, level, code.co_filename, frame.f_lineno, text, arguments, what, code.co_name
+            writer.lines.put(_Line(time.time(), threading.get_ident(), thread, record))
+        else:
+            writer.dropped += 1
+
+    debug = partialmethod(log, logging.DEBUG)
+    info = partialmethod(log, logging.INFO)
+    warning = partialmethod(log, logging.WARNING)
+    error = partialmethod(log, logging.ERROR)
+    exception = partialmethod(log, logging.ERROR, error=True)
+
+
+class LogWriter:
+    """The thread that writes the log records of an open dict's threads."""
+
+    def __init__(self) -> None:
+        self.lines: SimpleQueue[_Line | None] = SimpleQueue()
+        self.dropped = 0
+        # This is not an `OwnThread`, because it runs the program's logging handlers. Handlers may wait for a node, and
+        # their own log records must not be queued back to this thread.
+        self._thread = threading.Thread(target=self._run, name=f"{OWN_THREADS}log", daemon=True)
+        self._over = Latch()
+
+    def start(self) -> None:
+        """Start the thread. Raises `RuntimeError` if the system can't start one."""
+        self._thread.start()
+        _writers.append(self)
+
+    def finish(self) -> None:
+        """Tell the thread to exit once it has written the queued lines. Idempotent."""
+        try:
+            _writers.remove(self)
+        except ValueError:
+            return
+        self.lines.put(None)
+
+    def join(self) -> None:
+        """Wait up to a second for the thread to end. Call `finish` first. Does nothing when called from that thread."""
+        if self._thread.is_alive() and threading.get_ident() != self._thread.ident and self._over.wait(_JOIN_TIMEOUT):
+            await_exit(self._thread)
+
+    def _run(self) -> None:
+        leave_signals_to_others()
+        try:
+            while (line := self._next_line()) is not None:
+                try:
+                    _write(line)
+                    if self.dropped and self.lines.qsize() <= 1:  # the last item may be the `None` from `finish`
+                        dropped, self.dropped = self.dropped, 0
+                        logger.warning("%d lines were dropped, because a logging handler took too long", dropped)
+                except BaseException:  # noqa: BLE001 -- an error in the program's handler must not end this thread
+                    sys.excepthook(*sys.exc_info())
+                del line  # otherwise this variable would keep the arguments alive until the next line arrives
+        finally:
+            stop_observing()
+            self._over.set()
+
+    def _next_line(self) -> _Line | None:
+        """Wait for the next line. This thread has nothing else to do meanwhile, so it looks out for pauses."""
+        while True:
+            sleeping()
+            try:
+                return self.lines.get(timeout=SLEEP)
+            except Empty:
+                continue
+            finally:
+                awake()
+
+
+_writers: list[LogWriter] = []
+in_forked_child(_writers.clear)
+
+
+def _write(line: _Line) -> None:
+    """Pass a queued line to the logger that it was meant for."""
+    name, level, *_ = line.record
+    logger = logging.getLogger(name)
+    if logger.isEnabledFor(level):
+        record = logger.makeRecord(*line.record)
+        record.relativeCreated -= (record.created - line.created) * 1000
+        record.created, record.msecs = line.created, float(int(line.created % 1 * 1000))
+        record.thread, record.threadName = line.thread, line.thread_name
+        logger.handle(record)
+
+
+# -- log throttle -----------------------------------------------------------------------------------------------------
+#
+# `LogThrottle`: limits the number of log lines about each subject, such as a peer, and logs how many were left out.
+
+
+logger = Logger(__name__)
+
+INTERVAL = 60.0  # length of the period for which lines are counted, in seconds
+KEYS_MAX = 1024  # how many keys get their own counter; any further keys share one
+
+
+class LogThrottle:
+    """Limits how many lines are logged per minute for each key and level. A key is any string that names the subject of
+    the lines, such as a peer's address. Call `tick` regularly: it logs how many lines were left out."""
+
+    def __init__(self, me: str) -> None:
+        self._me = me
+        # for each key and level: when its minute ends, how many lines were logged, and how many were left out
+        self._counts: dict[tuple[str, int], tuple[float, int, int]] = {}
+
+    def log(self, key: str, now: float, text: str, level: int = logging.WARNING, most: int = 1) -> None:
+        """Log a line about `key`, unless `most` lines about it have already been logged in the current minute."""
+        if (key, level) not in self._counts and len(self._counts) >= KEYS_MAX:
+            key = "other hosts"
+        known = key, level
+        until, lines, left_out = self._counts.get(known, (now, 0, 0))
+        if now >= until:
+            self._report(known)
+            until, lines, left_out = now + INTERVAL, 0, 0
+        if lines < most:
+            self._counts[known] = until, lines + 1, left_out
+            logger.log(level, "%s: %s", self._me, text)
+        else:
+            self._counts[known] = until, lines, left_out + 1
+
+    def tick(self, now: float) -> None:
+        """Log how many lines were left out, for each key whose minute is over."""
+        for known, (until, _, _) in list(self._counts.items()):
+            if now >= until:
+                self._report(known)
+
+    def _report(self, known: tuple[str, int]) -> None:
+        _, _, left_out = self._counts.pop(known, (0.0, 0, 0))
+        if left_out:
+            logger.log(known[1], "%s: %d more like that about %s within a minute", self._me, left_out, known[0])

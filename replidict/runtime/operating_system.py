@@ -1,0 +1,245 @@
+"""What differs between operating systems: file locks, reading at an offset, syncing, the clock, and sockets.
+
+On Windows:
+
+1. A file can't be removed or renamed while a process has it open. So nobody can replace a lock file that is in use.
+2. A thread that waits for sockets can be woken only through a socket, not through a pipe.
+3. Ctrl-C does not interrupt a thread that waits for a lock. The signal is handled only after the wait.
+4. With `SO_REUSEADDR`, two processes can listen on the same port.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from pathlib import Path
+
+from replidict.runtime import nonblocking
+
+if sys.platform == "win32":
+    import msvcrt
+else:
+    import fcntl
+    import resource
+
+BINARY = getattr(os, "O_BINARY", 0)
+"""A flag for `os.open`. Without it, Windows converts the line endings."""
+
+DIRECTORY = getattr(os, "O_DIRECTORY", 0)
+"""A flag for `os.open`, to open a directory. It is 0 on Windows, where directories can't be opened."""
+
+OPEN_FILES_STAY = sys.platform == "win32"
+"""True if the system prevents open files from being removed or renamed (rule 1)."""
+
+# `clock` is set at import, so that deadlines still work in tests that freeze time by patching the `time` module.
+if sys.platform == "win32":
+    clock: Callable[[], float] = time.perf_counter  # `monotonic` advances in steps of 16 ms
+else:
+    clock = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+"""Returns the time in seconds on this machine's monotonic clock. On Linux and Windows, the clock keeps running while
+the machine is suspended, so an expired lease can't seem valid afterwards."""
+
+
+def boot_id() -> str | None:
+    """Return an id that two processes share only if their `clock` is the same one, or None if that can't be known.
+
+    On Linux, this consists of the kernel's boot id and the offsets of this process's time namespace.
+    """
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        namespaces = Path("/proc/self/ns")
+        if "time" not in {each.name for each in namespaces.iterdir()}:
+            return boot  # this kernel has no time namespaces
+        if (namespaces / "time").readlink() != (namespaces / "time_for_children").readlink():
+            return None  # only the offsets of the namespace for children can be read
+        return " ".join([boot, *Path("/proc/self/timens_offsets").read_text().split()])
+    except OSError:
+        return None
+
+
+SIGNALS_EVERY = 0.1
+"""On Windows, a thread that waits for a lock wakes up at this interval, in seconds, to handle signals (rule 3)."""
+
+
+def _acquire(lock: threading.Lock, blocking: bool, timeout: float) -> bool:
+    """Like `Lock.acquire`, but signals are handled during the wait (rule 3)."""
+    end = clock() + timeout if timeout >= 0 else inf
+    while blocking and (left := end - clock()) > 0:
+        if lock.acquire(timeout=min(left, SIGNALS_EVERY)):
+            return True
+    return lock.acquire(blocking=False)
+
+
+acquire: Callable[[threading.Lock, bool, float], bool] = type(threading.Lock()).acquire
+"""Like `Lock.acquire`, but Ctrl-C interrupts it on Windows, too."""
+if sys.platform == "win32":
+    acquire = _acquire
+
+
+# -- files ------------------------------------------------------------------------------------------------------------
+
+
+def lock(descriptor: int, *, shared: bool = False) -> None:
+    """Lock an open file without waiting.
+
+    Raises `BlockingIOError` if another process has locked it, or another `OSError` if locking fails. Several processes
+    can hold a `shared` lock at once, except on Windows.
+    """
+    if sys.platform == "win32":
+        try:
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        except OSError as error:
+            raise BlockingIOError(error.errno, "another process has locked it") from error
+    else:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def unlock(descriptor: int) -> None:
+    """Unlock an open file. Raises `OSError`."""
+    if sys.platform == "win32":
+        msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def read_at(descriptor: int, size: int, offset: int) -> bytes:
+    """Read up to `size` bytes at an offset in a file. No other thread may use the file at the same time. Raises
+    `OSError`."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.read(descriptor, size)
+    return os.pread(descriptor, size, offset)
+
+
+if sys.platform == "win32":
+
+    def write_at(descriptor: int, data: bytes, offset: int) -> int:
+        """Write at an offset in a file. No other thread may use the file at the same time. Raises `OSError`."""
+        os.lseek(descriptor, offset, os.SEEK_SET)
+        return os.write(descriptor, data)
+else:
+    write_at = os.pwrite
+
+
+def allocate(descriptor: int, size: int) -> None:
+    """Extend a file with zeros to `size` bytes, and have the disk set that space aside. Raises `OSError`."""
+    if sys.platform != "win32" and hasattr(os, "posix_fallocate"):
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+            return
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):  # these mean that the file system can't do it
+                raise
+    end = os.lseek(descriptor, 0, os.SEEK_END)
+    while end < size:
+        end += os.write(descriptor, bytes(min(size - end, 1024 * 1024)))
+
+
+def sync(path: str | os.PathLike[str]) -> None:
+    """Sync a file, or the entries of a directory, to disk. Raises `OSError`."""
+    if sys.platform == "win32" and os.path.isdir(path):
+        return  # Windows can't sync directories, and doesn't have to, because NTFS keeps a journal of file names
+    descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
+    try:
+        if sys.platform == "darwin":
+            try:
+                fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, `fsync` leaves the data in the disk's cache
+                return
+            except OSError:
+                pass  # some file systems don't support it; fall back to `fsync`, as SQLite does
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def descriptor_limit() -> int:
+    """Return how many files and sockets this process may have open. Windows has no such limit."""
+    limit = sys.maxsize
+    if sys.platform != "win32":  # with an early `return`, mypy would still look for `resource` on Windows
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return limit
+
+
+def user_id() -> int:
+    """Return the effective user id of this process, or 0 on Windows, where users have no such id."""
+    if sys.platform == "win32":
+        return 0
+    return os.geteuid()
+
+
+# -- sockets ----------------------------------------------------------------------------------------------------------
+
+
+def listen_alone(sock: socket.socket) -> None:
+    """Let a socket bind to a port despite lingering connections, but not if another socket is listening on that port
+    (rule 4)."""
+    if sys.platform == "win32":
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
+    else:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def socket_error(code: int) -> OSError:
+    """Return the exception for an error code that a socket reported."""
+    if sys.platform == "win32":
+        return OSError(code, socket.errorTab.get(code, f"error {code}"))
+    return OSError(code, os.strerror(code))
+
+
+PIPE_READ_BYTES = 4096
+
+
+class PipeEnd:
+    """One end of a pipe that wakes a thread. On Windows it is a socket (rule 2).
+
+    The descriptor is closed when this object is garbage-collected. A thread that uses `number` must therefore keep a
+    reference to the object, or the system may reuse the number for another file.
+    """
+
+    def __init__(self, number: int, sock: socket.socket | None = None) -> None:
+        self.number, self._socket = number, sock
+        self._buffer = nonblocking.Buffer(PIPE_READ_BYTES)
+
+    def read(self) -> None:
+        """Empty the pipe."""
+        if self._socket is None:
+            self._buffer.read(self.number, PIPE_READ_BYTES)
+        else:
+            self._socket.recv(PIPE_READ_BYTES)
+
+    def write(self) -> None:
+        """Wake the thread at the other end. Raises `BlockingIOError` if the pipe is full."""
+        if self._socket is None:
+            nonblocking.write(self.number, b"!")
+        else:
+            self._socket.send(b"!")
+
+    def close(self) -> None:
+        """Close this end. Idempotent."""
+        number, self.number = self.number, -1
+        if self._socket is not None:
+            self._socket.close()
+        elif number >= 0:
+            os.close(number)
+
+    __del__ = close
+
+
+def pipe() -> tuple[PipeEnd, PipeEnd]:
+    """Create a non-blocking pipe. Returns its read end, which can be polled, and its write end."""
+    if sys.platform == "win32":
+        sockets = socket.socketpair()
+        for each in sockets:
+            each.setblocking(False)
+        return PipeEnd(sockets[0].fileno(), sockets[0]), PipeEnd(sockets[1].fileno(), sockets[1])
+    descriptors = os.pipe()
+    for number in descriptors:
+        os.set_blocking(number, False)
+    return PipeEnd(descriptors[0]), PipeEnd(descriptors[1])

@@ -1,0 +1,514 @@
+"""Threading tools that signal handlers can use safely: a latch, threads, pending calls and a thread pool."""
+
+from __future__ import annotations
+
+import _thread
+import sys
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from operator import call
+from queue import Empty, SimpleQueue
+from threading import Lock, get_ident
+from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
+
+from replidict.errors import ReplidictError, StorageError, raise_copy
+from replidict.runtime import operating_system
+from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
+from replidict.runtime.operating_system import clock as clock
+
+
+class _QuietLock:
+    """A lock whose waiting threads sleep. Without the GIL, `Lock.acquire` first spins, checking the lock 40 times, so
+    many waiting threads would keep the CPU busy."""
+
+    def __init__(self) -> None:
+        self._free: SimpleQueue[None] = SimpleQueue()
+        self.release()
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Like `Lock.acquire`."""
+        try:
+            self._free.get(blocking, None if timeout < 0 else timeout)
+        except Empty:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Like `Lock.release`."""
+        if not self._free.empty():
+            raise RuntimeError("release unlocked lock")
+        self._free.put(None)
+
+
+WaitLock = Lock if getattr(sys, "_is_gil_enabled", lambda: True)() else cast(type[Lock], _QuietLock)
+"""Creates the locks on which threads wait for a node."""
+
+acquire: Callable[[Lock, bool, float], bool] = (
+    operating_system.acquire if WaitLock is Lock or sys.platform == "win32" else cast(Any, _QuietLock.acquire)
+)
+"""Acquires a lock that `WaitLock` created. Takes the same arguments as `Lock.acquire`. Ctrl-C can interrupt it."""
+
+
+# -- latch ------------------------------------------------------------------------------------------------------------
+#
+# `Latch`: a flag that threads wait for. Unlike `threading.Event`, it can be set in signal handlers and finalizers.
+#
+# An `Event` contains a lock, which `wait` and `set` hold for a moment. If a signal handler or finalizer interrupts the
+# thread at that moment and uses the same event, it deadlocks. `Latch` holds no lock that another caller needs, and each
+# of its steps is a single call into C, which can't be interrupted.
+#
+# `Lock` is imported by name, so that all latches use the same kind of lock even if gevent patches `threading` later.
+
+
+class Latch:
+    """A flag that is set once. Safe in any thread, signal handler or finalizer."""
+
+    __slots__ = ("_waiting", "is_set")
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._waiting: list[Lock] = []  # one for each waiting thread, released by `set`
+
+    def set(self) -> None:
+        """Set the flag and wake all waiting threads. Idempotent."""
+        self.is_set = True  # set this first, so that threads that call `wait` from now on return at once
+        while True:
+            try:
+                self._waiting.pop(0).release()
+            except IndexError:
+                return
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the flag is set, for `timeout` seconds at most. Returns whether it is set."""
+        if self.is_set:
+            return True
+        mine = WaitLock()
+        mine.acquire()
+        self._waiting.append(mine)
+        try:
+            if not self.is_set:
+                acquire(mine, True, -1 if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX))
+        finally:
+            try:
+                self._waiting.remove(mine)
+            except ValueError:
+                pass  # already removed by `set`
+        return self.is_set
+
+
+class SetOnce(threading.Event):
+    """A `threading.Event` that can't be cleared. It uses a `Latch`, so signal handlers can set it and wait for it."""
+
+    def __init__(self) -> None:
+        # Don't call `Event.__init__`: it takes a long time to create a `Condition`, which no method here uses.
+        self._latch = Latch()
+
+    def is_set(self) -> bool:
+        """Whether the event is set."""
+        return self._latch.is_set
+
+    def set(self) -> None:
+        """Set the event and wake all waiting threads. Idempotent."""
+        self._latch.set()
+
+    def clear(self) -> None:
+        """Raise `RuntimeError`, because this event can't be cleared."""
+        raise RuntimeError("this event is set once and for all: it can't be cleared")
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the event is set, for `timeout` seconds at most. Returns whether it is set."""
+        return self._latch.wait(timeout)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("this event can't be copied, pickled or sent to another process: the copy would never be set")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}, {'set' if self.is_set() else 'not set'}>"
+
+
+# -- own threads ------------------------------------------------------------------------------------------------------
+#
+# How the threads of this package are started, recognized and joined.
+#
+# Rules:
+#
+# 1. The threads are daemon threads, and the package stops them itself. `concurrent.futures` can't be used, because its
+#    executors refuse work once the main thread has ended.
+# 2. A thread must not start or join another thread while holding a lock that signal handlers or finalizers acquire. A
+#    handler or finalizer could interrupt it at that point and deadlock.
+# 3. A node's thread never acquires the `threading` module's internal locks. It would deadlock if another thread held
+#    one in `Thread.start` and was interrupted by a signal handler that waits for the node.
+
+
+OWN_THREADS = "replidict "
+"""Prefix of the names of this package's threads."""
+
+STACK_BYTES = 8 * 1024 * 1024
+"""The stack size of this package's threads, in bytes. It overrides the program's `threading.stack_size`, because
+SQLite, OpenSSL and tracebacks need more than the minimum. Unused parts of a stack take no memory."""
+
+_FIRST_STEPS = 0.1
+"""How long to wait for a new thread to start running after `Thread.start` was interrupted, in seconds."""
+
+_LAST_STEPS = 1.0
+"""How long `join` waits for `is_alive` to become false after the thread's function has returned, in seconds."""
+
+_names: dict[int, str] = {}
+_stepping: set[int] = set()  # the threads that run nodes
+
+
+def _forget() -> None:
+    _names.clear()
+    _stepping.clear()
+
+
+in_forked_child(_forget)
+
+
+def in_own_thread() -> bool:
+    """Whether the calling thread belongs to this package."""
+    return get_ident() in _names
+
+
+def own_thread_name() -> str | None:
+    """Return the name of the calling thread if it belongs to this package, otherwise None.
+
+    Use this instead of `threading.current_thread`. For a thread that was started without `threading` (rule 3), that
+    function creates a dummy object that is never removed.
+    """
+    return _names.get(get_ident())
+
+
+def in_node_thread() -> bool:
+    """Whether the calling thread runs a node. It must never wait for any node, because that node may need this thread
+    to make progress."""
+    return get_ident() in _stepping
+
+
+@contextmanager
+def node_thread() -> Iterator[None]:
+    """A context manager that marks the calling thread as one that runs a node."""
+    ident = get_ident()
+    _stepping.add(ident)
+    try:
+        yield
+    finally:
+        _stepping.discard(ident)
+
+
+def start_program_thread(run: Callable[[], None], name: str, *, daemon: bool) -> None:
+    """Run one of the program's functions in a new `threading.Thread`. Any thread may call this, even a node's (rule 3).
+    Raises `RuntimeError` if no thread can be started."""
+
+    def begin() -> None:
+        try:
+            threading.Thread(target=run, name=name, daemon=daemon).start()
+        except RuntimeError:  # no thread can be started, or the interpreter is exiting, so run it in this thread
+            run()
+
+    _thread.start_new_thread(begin, ())
+
+
+def end_daemons_quietly() -> None:
+    """If the interpreter is exiting, stop daemon threads from printing a traceback when their calls fail because the
+    dict is closed. Python also terminates blocked daemon threads silently."""
+    if threading.main_thread().is_alive() or getattr(threading.excepthook, "func", None) is _unless_daemon:
+        return
+    threading.excepthook = partial(_unless_daemon, threading.excepthook)
+
+
+def _unless_daemon(others: Callable[[Any], object], failed: threading.ExceptHookArgs) -> None:
+    is_daemon = failed.thread is not None and failed.thread.daemon
+    if not (is_daemon and issubclass(failed.exc_type, ReplidictError)):
+        others(failed)
+
+
+def _begins(thread: threading.Thread) -> bool:
+    """Wait up to `_FIRST_STEPS` seconds for a thread whose `Thread.start` was interrupted by an exception. Returns
+    whether the thread has begun to run."""
+    deadline = clock() + _FIRST_STEPS
+    while thread.ident is None and clock() < deadline:
+        time.sleep(0.001)
+    return thread.ident is not None
+
+
+class OwnThread:
+    """One thread of this package."""
+
+    def __init__(self, target: Callable[[], object], name: str) -> None:
+        self._target = target
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._to_start = deque([self._thread])  # emptied by the caller that starts the thread
+        self._over = Latch()
+
+    def start(self) -> None:
+        """Start the thread, unless it has already been started. Raises `RuntimeError` if no thread can be started. The
+        caller may then try again."""
+        if not self._to_start:
+            return
+        taken: deque[threading.Thread] = deque()
+        try:
+            taken.extend(map(call, [self._to_start.pop]))  # one call into C, which no signal can interrupt
+            before = threading.stack_size()
+            try:
+                threading.stack_size(STACK_BYTES)
+                if in_node_thread():
+                    _thread.start_new_thread(self._run, ())  # rule 3
+                else:
+                    taken[0].start()
+            finally:
+                threading.stack_size(before)
+        except IndexError:
+            return  # it has already been started
+        except BaseException as error:  # including one raised by a signal handler
+            if taken and (isinstance(error, RuntimeError) or not _begins(taken[0])):
+                self._to_start.extend(taken)
+            raise
+
+    @property
+    def begun(self) -> bool:
+        """Whether the thread was started."""
+        return not self._to_start
+
+    def _run(self) -> None:
+        leave_signals_to_others()
+        ident = get_ident()
+        _names[ident] = self._thread.name
+        try:
+            self._target()
+        finally:
+            _names.pop(ident, None)
+            self._over.set()
+
+    def join(self, timeout: float | None = None) -> bool:
+        """Wait until the thread has ended, for `timeout` seconds at most. Returns False if it is still running, or True
+        if it has ended or was never started."""
+        if self._to_start:
+            return True
+        if not self._over.wait(timeout):
+            return False
+        await_exit(self._thread)
+        return True
+
+
+def await_exit(thread: threading.Thread) -> None:
+    """Wait for a thread to exit completely after its function has returned."""
+    # Poll `is_alive`, because `Thread.join` takes locks that an interrupted thread may hold.
+    deadline = clock() + _LAST_STEPS
+    while thread.is_alive() and clock() < deadline:
+        time.sleep(0.0001)
+
+
+# -- pending call -----------------------------------------------------------------------------------------------------
+#
+# `Call`: a function that another thread runs, and its outcome. It is like a `concurrent.futures.Future` without a lock,
+# so signal handlers can use it.
+
+
+Returned = TypeVar("Returned")
+
+
+class Call(Generic[Returned]):
+    """A function that another thread will run, and its outcome."""
+
+    __slots__ = ("_begun", "_done", "_error", "_function", "_over", "_returned", "_withdrawn")
+
+    def __init__(self, function: Callable[[], Returned], done: Callable[[], object] | None = None) -> None:
+        """`done` is called in the thread that finishes the call. It must not block or raise."""
+        self._function = function
+        self._done = done
+        self._over = Latch()
+        self._begun = self._withdrawn = False
+        self._error: BaseException | None = None
+        self._returned: Any = None
+
+    def run(self) -> BaseException | None:
+        """Run the function, unless the call was withdrawn. Returns the exception that it raised, or None."""
+        # Set this first, then read `_withdrawn`. `withdraw` does the opposite, so at least one thread sees the other.
+        self._begun = True
+        if not self._withdrawn:
+            try:
+                self._returned = self._function()
+            except Exception as error:  # noqa: BLE001 -- `result` raises it in the caller's thread
+                self._error = error
+            except BaseException as error:  # noqa: BLE001 -- such as SystemExit, which `run` returns to its caller
+                self._error = StorageError(f"this node has stopped: {type(error).__name__}: {error}".removesuffix(": "))
+                self._end()
+                return error
+            self._end()
+        return self._error
+
+    def _end(self) -> None:
+        self._over.set()
+        if self._done is not None:
+            self._done()
+
+    def refuse(self, error: ReplidictError) -> None:
+        """Fail the call with an error, without running its function."""
+        self._error = error
+        self._end()
+
+    def withdraw(self) -> bool:
+        """Cancel the call. Returns False if it may already have started."""
+        self._withdrawn = True
+        return not self._begun
+
+    def done(self) -> bool:
+        """Whether the call has ended."""
+        return self._over.is_set
+
+    def wait(self, timeout: float) -> bool:
+        """Wait until the call has ended, for `timeout` seconds at most. Returns whether it has."""
+        return self._over.wait(timeout)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Return the exception that the function raised, or None. Raises `TimeoutError` after `timeout` seconds."""
+        if not self._over.wait(timeout):
+            raise TimeoutError
+        return self._error
+
+    def result(self, timeout: float | None = None) -> Returned:
+        """Return the function's result, or raise its exception. Raises `TimeoutError` after `timeout` seconds."""
+        error = self.exception(timeout)
+        if error is None:
+            return self._returned  # type: ignore[no-any-return]
+        if isinstance(error, ReplidictError):
+            raise_copy(error)
+        raise error
+
+
+class CallInThread(Call[Returned]):
+    """Runs a call in a dedicated thread, because it may block for a long time."""
+
+    def __init__(self, function: Callable[[], Returned], name: str) -> None:
+        super().__init__(function)
+        self._thread = OwnThread(self.run, name)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self.refuse(ReplidictError("this process can't start another thread"))
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the thread to end."""
+        self._thread.join(timeout)
+
+
+# -- thread pool ------------------------------------------------------------------------------------------------------
+#
+# A small pool of threads for work that may block. Threads are started on demand, and exit when idle.
+
+
+IDLE = 5.0  # how long an idle thread waits for work before it exits, in seconds
+
+
+class Background(Protocol):
+    """Runs jobs one at a time. Implemented by `Workers` with one thread, and by the simulator."""
+
+    def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
+        """Queue a function call."""
+
+    def close(self) -> None:
+        """Stop starting new jobs."""
+
+    def join(self) -> None:
+        """Wait until the current job has finished."""
+
+
+class Workers:
+    """A limited number of threads for one kind of work. Any thread or signal handler may use it."""
+
+    def __init__(self, name: str, threads: int) -> None:
+        self._name = name
+        self._free = list(range(threads))  # the unused thread numbers
+        self._work: OrderedDict[Hashable, Callable[[], object]] = OrderedDict()
+        self._signals: SimpleQueue[None] = SimpleQueue()  # one item for each queued job, to wake a thread
+        self._threads: dict[int, OwnThread] = {}
+        self._idle: set[int] = set()
+        self._closed = False
+
+    def submit(self, function: Callable[..., Returned], /, *arguments: Any) -> Call[Returned]:
+        """Run a function in a thread."""
+        call = Call(partial(function, *arguments))
+        if not self.put(call, call.run):
+            why = "this dict is closed" if self._closed else "this process can't start another thread"
+            call.refuse(ReplidictError(why))
+        return call
+
+    def put(self, key: Hashable, work: Callable[[], object]) -> bool:
+        """Run a function in a thread. The function must not raise. `key` identifies the job in a later call to
+        `withdraw`. Returns False if the pool is closed or no thread can be started."""
+        if self._closed:
+            return False
+        self._work[key] = work
+        self._signals.put(None)
+        if self._closed or (len(self._idle) < len(self._work) and not self._start() and not self._threads):
+            return not self.withdraw(key)
+        return True
+
+    def _start(self) -> bool:
+        """Start another thread unless the limit is reached. Returns False if the system can't start one."""
+        try:
+            place = self._free.pop()
+        except IndexError:
+            return True
+        # A daemon thread, so that a blocked job can't keep the program from exiting.
+        thread = self._threads[place] = OwnThread(lambda: self._run(place), self._name)
+        try:
+            thread.start()
+        except RuntimeError:
+            self._leave(place)
+            return False
+        except BaseException:  # raised by a signal handler
+            if not thread.begun:
+                self._leave(place)
+            raise
+        return True
+
+    def _leave(self, place: int) -> None:
+        del self._threads[place]
+        self._free.append(place)
+
+    def withdraw(self, key: Hashable) -> bool:
+        """Withdraw the job with this key. Returns False if the job has already begun."""
+        return self._work.pop(key, None) is not None
+
+    def _run(self, place: int) -> None:
+        try:
+            while (work := self._next(place)) is not None:
+                work()
+                del work  # otherwise this variable would keep the job's objects alive until the next job
+        finally:  # also if a job raises SystemExit
+            self._leave(place)
+            if self._work and not self._closed:  # `put` may have queued a job while this thread was exiting
+                self._start()
+
+    def _next(self, place: int) -> Callable[[], object] | None:
+        while not self._closed:
+            self._idle.add(place)
+            try:
+                self._signals.get(timeout=IDLE)
+            except Empty:
+                return None
+            finally:
+                self._idle.discard(place)
+            try:
+                return self._work.popitem(last=False)[1]
+            except KeyError:
+                pass  # withdrawn
+        return None
+
+    def close(self) -> None:
+        """Drop the queued jobs, and don't accept any more."""
+        self._closed = True
+        self._work.clear()
+        for _ in range(len(self._threads)):
+            self._signals.put(None)
+
+    def join(self) -> None:
+        """Wait until the jobs in progress have finished."""
+        for thread in list(self._threads.values()):
+            thread.join()

@@ -1,0 +1,150 @@
+"""Notices that a node's thread is stuck, usually because its disk hangs.
+
+A stuck thread can't report anything, and the node's last known role may have been wrong for a long time. So another
+thread looks at it regularly.
+
+Rules:
+
+1. The thread is stuck if it stays at one place of this package, in one turn of its loop, for `stuck_after` seconds.
+2. Only time during which the watchdog itself ran punctually counts. Otherwise the process was paused or another thread
+   kept the GIL, and the node's thread had no chance to run.
+3. A single call into SQLite may take long, for instance when a large snapshot is installed. In the storage layer, a
+   thread that uses the processor is therefore not stuck.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from threading import get_ident, get_native_id
+from types import FrameType
+from typing import Literal, NamedTuple
+
+from replidict.options import Options
+from replidict.runtime.logging_thread import Logger
+
+logger = Logger(__name__)
+
+INTERVAL = 0.5
+"""How often `Watchdog.check` must be called, in seconds."""
+
+LATE = 0.2
+"""A check that comes this many seconds late does not count (rule 2)."""
+
+LOOK_AFTER = 2.0
+"""The thread's stack is not examined until a turn has lasted this many seconds. An idle turn lasts up to one."""
+
+STUCK_AFTER, STUCK_ELECTIONS = 5.0, 4
+"""A node is stuck after this many seconds or this many election timeouts, whichever is longer."""
+
+LOG_EVERY = 60.0
+"""How often a node that stays stuck logs that again, in seconds."""
+
+_FILE_MODULES = ("replidict.storage.", "replidict.raft.install_snapshot", "replidict.runtime.operating_system")
+
+
+def stuck_after(options: Options) -> float:
+    """Return after how many seconds without progress a node counts as stuck."""
+    return max(STUCK_AFTER, STUCK_ELECTIONS * options.election_timeout)
+
+
+class Stuck(NamedTuple):
+    """What a node is stuck on, and for how many seconds so far. See `Status.stuck_on`."""
+
+    on: Literal["disk", "code", "process"]
+    seconds: float
+
+
+class Sample(NamedTuple):
+    """Where a thread is, and how much processor time has been used, in seconds."""
+
+    place: object
+    """Equal in two samples if the thread is at the same instruction of the same call."""
+    description: str
+    uses_files: bool
+    thread_time: float
+    process_time: float
+
+
+def sampler() -> Callable[[], Sample | None]:
+    """Return a function with which another thread can look at the calling one. It returns None once that has ended."""
+    cpu_time: Callable[[], float] = time.process_time
+    if sys.platform == "linux":
+        # The same as `time.pthread_getcpuclockid`, which would crash on the id that `get_ident` returns with gevent.
+        cpu_time = partial(time.clock_gettime, ~get_native_id() << 3 | 6)
+    return partial(_sample, get_ident(), cpu_time)
+
+
+def _sample(thread: int, cpu_time: Callable[[], float]) -> Sample | None:
+    """Look at the innermost function of this package that a thread is running."""
+    top: FrameType | None = sys._current_frames().get(thread)
+    frame = top
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith("replidict."):
+        frame = frame.f_back
+    if top is None or frame is None:
+        return None
+    try:
+        thread_time, process_time = cpu_time(), time.process_time()
+    except OSError:
+        return None
+    description = f"{top.f_code.co_qualname} ({top.f_code.co_filename}, line {top.f_lineno})"
+    uses_files = frame.f_globals["__name__"].startswith(_FILE_MODULES)
+    # The place refers to the frame itself, because a later call's frame could get the same id.
+    return Sample((frame, frame.f_lasti), description, uses_files, thread_time, process_time)
+
+
+class Watchdog:
+    """Watches the thread of one node. Only one other thread may call `check`."""
+
+    def __init__(self, name: str, limit: float, sample: Callable[[], Sample | None], now: float) -> None:
+        """`limit` is the result of `stuck_after`, and `sample` looks at the node's thread."""
+        self._name, self._limit, self._sample = name, limit, sample
+        self._turn, self._checked_at = -1, now
+        self._last: Sample | None = None
+        self._seconds = 0.0  # how long the thread has made no progress
+        self._log_at = limit
+
+    def check(self, turn: int, now: float) -> Stuck | None:
+        """Return whether the thread is stuck. `turn` counts the turns of its loop."""
+        elapsed, self._checked_at = now - self._checked_at, now
+        if turn != self._turn:
+            self._turn = turn
+            self._progressed(0.0, None)
+            return None
+        if elapsed <= INTERVAL + LATE:
+            self._seconds += elapsed
+        if self._seconds < LOOK_AFTER:
+            return None
+        before, self._last = self._last, self._sample()
+        last = self._last
+        if last is None or (before is not None and _has_progressed(before, last, elapsed)):
+            self._progressed(LOOK_AFTER, last)
+            return None
+        if self._seconds < self._limit:
+            return None
+        if self._seconds >= self._log_at:
+            self._log_at += LOG_EVERY
+            cause = (
+                "its disk does not respond. Check the disk, and the kernel's log" if last.uses_files else
+                "its thread is blocked. A finalizer or a codec that runs in this thread must not wait for anything"
+            )  # fmt: skip
+            logger.error(
+                "%s: this node has been stuck for %.0f s in %s, and can't write, vote or lead: %s",
+                self._name, self._seconds, last.description, cause,
+            )  # fmt: skip
+        return Stuck("disk" if last.uses_files else "code", self._seconds)
+
+    def _progressed(self, seconds: float, sample: Sample | None) -> None:
+        if self._seconds >= self._limit:
+            logger.warning("%s: this node runs again, after it was stuck for %.0f s", self._name, self._seconds)
+        self._seconds, self._last, self._log_at = seconds, sample, self._limit
+
+
+def _has_progressed(before: Sample, after: Sample, elapsed: float) -> bool:
+    if before.place != after.place:
+        return True
+    own, total = after.thread_time - before.thread_time, after.process_time - before.process_time
+    # A thread that shares the GIL with busy ones gets very little time, but one that waits for a disk gets none.
+    return after.uses_files and (own > 0.05 * elapsed or (own > 0.0005 * elapsed and total > 0.05 * elapsed))

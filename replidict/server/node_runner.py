@@ -1,0 +1,582 @@
+"""Opens and closes a node, runs its `on_stop` callbacks, and reloads its certificates when they are replaced."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import random
+import uuid
+import weakref
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from pysyncobj.node import Node as NodeName
+
+from replidict.client import Client
+from replidict.copy.dict_copy import STUCK_POLL
+from replidict.copy.futures import Futures
+from replidict.copy.loop import CopyThread, Waker
+from replidict.copy.runner import REVOKE_TIMEOUT, RegularWork, StopCallbacks, close_all, warn_unclosed
+from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
+from replidict.machine.codec import Codec
+from replidict.node.admin import ClusterAdmin
+from replidict.node.backups import Automatic, Backups
+from replidict.node.raft_node import RaftNode
+from replidict.options import NO_NETWORK
+from replidict.protocol.copy_messages import NodeSettings
+from replidict.protocol.discovery_messages import Promises
+from replidict.raft.engine import Engine, MakeTransport
+from replidict.raft.install_snapshot import tidy
+from replidict.runtime import watchdog
+from replidict.runtime.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
+from replidict.runtime.logging_thread import Logger, LogWriter
+from replidict.runtime.operating_system import boot_id
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, Workers, clock, in_own_thread
+from replidict.security import Security, named_among
+from replidict.server.attached_processes import AttachedProcesses, NodeProcessState
+from replidict.server.connected_processes import ConnectedProcesses
+from replidict.server.discover_source import Source
+from replidict.server.discovery import Discovery
+from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
+from replidict.server.request_handler import RequestHandler
+from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
+from replidict.status import Status
+from replidict.storage.database import connect
+from replidict.storage.directory import (
+    DISK_ADVICE,
+    Directory,
+    InitialState,
+    InUseError,
+    absolute,
+    founded_by,
+    without_cluster,
+)
+from replidict.storage.high_water_mark import HighWaterMark
+from replidict.storage.lost_files import OpenFiles, PathListener
+from replidict.storage.schema import old_clusters
+from replidict.storage.store import Store
+from replidict.transport.handshake import NodeIdentity, new_process_id
+from replidict.transport.sockets import listening
+from replidict.transport.tcp_transport import NoTransport, TcpTransport
+from replidict.transport.timeouts import Timeouts
+
+# -- regular work -----------------------------------------------------------------------------------------------------
+#
+# Periodic tasks that run in separate threads, because they could block the node's thread or must run while it is
+# blocked.
+
+
+logger = Logger(__name__)
+
+POLL_INTERVAL = 5.0
+"""How often to check for new certificates, in seconds. A new file is not read until it has been unchanged for this
+long, because someone may still be copying it."""
+
+
+def _node_id_at(security: Security, address: str) -> Call[str]:
+    """Begin to find out which node answers at an address."""
+
+    def ask() -> str:
+        with Client(address, security=security, timeout=CALL_SECONDS) as client:
+            return client.node_id
+
+    return CallInThread(ask, f"{OWN_THREADS}call to a newcomer")
+
+
+def _renew_certificates(address: str, security: Security) -> None:
+    """Reload a node's certificates if their files were replaced. The files may be on a network file system."""
+    try:
+        if security.read_if_replaced():
+            logger.info("%s: uses its new certificates for all connections from now on", address)
+    except (SecurityError, OSError) as error:
+        logger.error("%s: keeps using its old certificates: %s", address, error)
+
+
+# -- open node --------------------------------------------------------------------------------------------------------
+#
+# Opens and closes a node with its directory, address and threads, and releases them in a forked child.
+#
+# Rules:
+#
+# 1. If a node can't be opened, no lock, socket or thread is left behind.
+# 2. After an error has stopped the node, every call raises that error.
+# 3. An `atexit` function closes nodes that are still open when the interpreter exits. It is registered when this module
+#    is imported, so `atexit` functions that the program registers later run first, and can still use the dict.
+# 4. A forked child closes the descriptors that it inherited and never uses the database. It must not even open the file
+#    again: SQLite would rely on locks that only the parent holds, and could overwrite the parent's later writes.
+
+
+class NodeRunner:
+    """A node that this process has opened."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        settings: NodeSettings,
+        security: Security | None,
+        join: Joiner | None,
+        codec: Codec,
+        *,
+        source: Source | None = None,
+        shared: bool = False,
+    ) -> None:
+        """Open the node in a locked directory, listen for other nodes, and start the threads.
+
+        The directory is released when the node stops, or if the node can't be opened. If the directory is empty, the
+        node founds a cluster or, with `join`, joins one. With `discover=`, it does either later, in the background.
+
+        Args:
+            directory: The locked directory.
+            settings: The node's address and options, and the founders if the node founds a cluster.
+            security: Protects the connections. None for a node without a network.
+            join: Adds the node to a running cluster. None if the node should not join one.
+            codec: Encodes the values.
+            source: The program's `discover=`, if that is a function.
+            shared: Whether other processes will attach.
+
+        Raises:
+            StorageError: The directory can't be used.
+            ValueError: The directory belongs to another node.
+            RemovedError: The node was removed from its cluster.
+            ReplidictError: The address can't be used, or joining failed.
+        """
+        self._closing = self._handed_over = self._abandoned = self._released = False
+        self._node_process: NodeProcessState | None = None
+        self.stop_callbacks = StopCallbacks()
+        self._to_start: dict[str, bool] = {}  # empty for now, so that a write in `recover` starts no threads
+        self._helpers: list[Automatic | Discovery | JoinCheck | RegularWork | SupersedeNotifier] = []
+        self._security_settings, options = settings.security, settings.options
+        with ExitStack() as cleanup:
+            self.directory = directory
+            cleanup.callback(directory.close)
+            self._waker = Waker()
+            cleanup.callback(self._waker.close)
+            # Without a network or attached processes, nobody needs old log entries.
+            log_retain = 0 if security is None and not shared else options.log_retain
+            store = self._open_store(settings, join, log_retain, cleanup)
+            network = NoTransport if security is None else _network(store, settings, security, cleanup)
+            self.node = self.copy = RaftNode(
+                store,
+                codec=codec,
+                options=options,
+                transport=network,
+                clock=clock,
+                rng=random.Random(),
+                background=Workers(f"{OWN_THREADS}snapshot", 1),
+                snapshot_directory=directory.path,
+                leader_priority=settings.leader_priority,
+                voter_count=None if settings.discover is None else settings.voter_count,
+                voter=settings.voter or settings.discover is None,
+                node_id_at=None if security is None else partial(_node_id_at, security),
+                wake=self._wake,
+                boot_id=boot_id(),
+            )
+            self.address, self.path = store.identity.address, directory.path
+            self._check_founders(settings.founders)
+            self.node.recover()
+            self.backups = Backups(self.node, self.directory.path)
+            self.security = security
+            self.cluster = ClusterAdmin(self.node, security)
+            self.futures = Futures(self.node, f"{OWN_THREADS}futures")
+            self._request_handler: RequestHandler | None = None
+            self._attached: AttachedProcesses | None = None
+            self._connected = ConnectedProcesses(self.node, self.cluster)
+            transport = self.node.engine.transport
+            if isinstance(transport, TcpTransport):
+                clients, transport.on_process = transport.clients, self._connected.add
+                self.node.on_enter = transport.enter
+                self._request_handler = RequestHandler(
+                    self.node, clients, self.cluster, self.backups, codec, self.directory.path, self.status
+                )
+            self._automatic = Automatic(self.backups, self.directory.path, options.snapshot_retain)
+            self._helpers.append(self._automatic)
+            if security is not None:
+                self._helpers += supersede_notifiers(self.node, security, store.recovered)
+                if (listed := settings.discover) is not None:
+                    given = listed.copy if listed or source is None else source
+                    self._helpers.append(Discovery(self.node, security, given, settings.voter, settings.voter_count))
+                if security.tls is not None:
+                    renew = partial(_renew_certificates, self.address, security)
+                    self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
+            self._log_writer = LogWriter()
+            self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
+            cleanup.pop_all()
+        self._ticker = CopyThread(self.node, self._waker, self._end, self._release_resources, self._check_directory)
+        self._stuck_after = watchdog.stuck_after(options)
+        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._ticker.sample(), clock())
+        # Not one of the helpers: it must keep running while the node stops, because that writes to the disk, too.
+        self._watching = RegularWork("watchdog", self._watch, watchdog.INTERVAL)
+        # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
+        self._to_start = {"threads": True}
+        _open_hosts.add(self)
+        if not workers_will_be_forked():
+            self._start()
+
+    def _wake(self) -> None:
+        if self._to_start:
+            self._start()
+        self._waker.wake()
+
+    def _start(self) -> None:
+        """Start the threads, unless they were started before."""
+        if not self._to_start.pop("threads", False):
+            return
+        at_end_of_child(_close_open_hosts)
+        try:
+            before_threads(self.directory.path)
+            self._log_writer.start()
+        except BaseException:
+            self._to_start["threads"] = True
+            self.close()
+            raise
+        try:
+            self._ticker.start()
+            for helper in (*self._helpers, self._watching):
+                helper.start()
+        except BaseException:
+            self.close()
+            raise
+
+    def _watch(self) -> None:
+        """Do what the node's thread can't do if it is stuck: end leases that were not renewed, and report it."""
+        self.node.leases.end_overdue()
+        self.node.stuck = self._watchdog.check(self._ticker.turns, clock())
+        if self._released:
+            self.node.stuck = None
+
+    def _check_directory(self) -> None:
+        """Raise `StorageError` if another process uses the directory, or `FilesLostError` when its files are lost."""
+        self.directory.lock.check()
+        self._path_listener.listen()
+        if self.node.read_only is None:
+            self.node.store.check_files()
+
+    def _check_for_newcomer(self) -> None:
+        """Raise `FilesLostError` if a new process must not open this path. A node process that no program uses any more
+        is about to exit, so it lets the newcomer in."""
+        if self._node_process is None or self._node_process.users():
+            self.node.store.check_files()
+
+    def _open_store(self, settings: NodeSettings, join: Joiner | None, log_retain: int, cleanup: ExitStack) -> Store:
+        """Open the node's database, or create it in an empty directory. Check that it belongs to this node, and that
+        the node is still a member."""
+        directory, address, durability = self.directory, settings.address, settings.options.durability
+        if _inode(directory.file) in _files_of_parents:
+            raise StorageError(
+                f"{directory.path}: this process was forked while its parent had the node open, and SQLite does not "
+                "allow it to open that again: use share=True in both, or start this process in another way"
+            )
+        _files.add(directory.file)
+        cleanup.callback(_files.discard, directory.file)
+        if join is not None:
+            joined = directory.create_database(address, partial(_admit, directory, address, settings.listen, join))
+        elif settings.discover is not None and directory.joining.exists():
+            directory.create_database(address, partial(_resume_joining, directory, settings))
+        elif directory.create_database(address, partial(_found, directory, settings)):
+            cleanup.callback(directory.file.unlink)
+            cleanup.callback(directory.mark.unlink, missing_ok=True)
+        try:
+            tidy(directory.path)  # do this before writing anything, because the leftover files may have filled the disk
+        except OSError as error:
+            raise StorageError(f"{directory.path}: can't remove what an interrupted snapshot left: {error}") from error
+        connection = connect(directory.file, durability)
+        cleanup.callback(connection.close)
+        try:
+            mark = HighWaterMark(directory.mark) if durability == "fsync" else None
+        except OSError as error:
+            raise StorageError(f"{directory.mark}: can't be opened: {error.strerror}. {DISK_ADVICE}") from error
+        if mark is not None:
+            cleanup.callback(mark.close)
+        file = directory.file.absolute()
+        try:
+            open_files = OpenFiles(file)
+        except OSError as error:
+            raise StorageError(f"{directory.path} was changed while the node was being opened: {error}") from error
+        store = Store(connection, file.as_uri(), log_retain=log_retain, mark=mark, file=file, open_files=open_files)
+        members = {*store.members.voters, *store.members.learners}
+        own = store.identity.address
+        if named_among([own], address) != own:
+            raise another_address(directory.path, own, address, members == {own})
+        if store.promises is not None and settings.discover is None:
+            raise ValueError(
+                f"{directory.path} is that of a node with discover= that is not a member yet, and other nodes may "
+                "count on its promises: give discover= again, or give this node an empty directory"
+            )
+        if store.members.excludes(store.identity):
+            raise removed(own)
+        if not (store.members.index or store.log.last_index):
+            members = {own}  # the other founders may never have connected, and may be in another cluster
+        if join is not None and not joined:
+            cluster_ids = {store.identity.cluster_id, *old_clusters(store.recovered)}
+            if not join.check_joined(directory.path, cluster_ids, members):
+                self._helpers.append(JoinCheck(join, directory.path, cluster_ids))
+        return store
+
+    def _check_founders(self, founders: list[str]) -> None:
+        """Compare `peers=` with the cluster's members. A mismatch is normally just logged, because `peers=` applies
+        only at the first start, and the members may have changed since. But if this node founded its cluster alone, the
+        peers can't be members. In that case, this raises `ValueError`."""
+        members = self.node.engine.state.members
+        if len(founders) == 1 or {members.named(founder) for founder in founders} == members.all:
+            return
+        if self.node.is_founder_alone:
+            raise founded_alone(self.path, self.address)
+        logger.warning(
+            "%s: peers= differ from the members that %s knows: %s; these count",
+            self.address, self.path, ", ".join(sorted(members.all)),
+        )  # fmt: skip
+
+    def close(self, *, farewell: bool = True) -> None:
+        """Stop the node and release everything. Idempotent. Any thread or signal handler may call this.
+
+        If `farewell` is False, this process's leases are not revoked. They expire as if the process had been killed.
+
+        Two kinds of callers can't wait until the node has stopped: finalizers that run in a thread of this package, and
+        signal handlers that have interrupted a backup. For them, this returns at once, and the node stops later.
+        If the node is stuck, this logs an error and returns; the node stops when it can.
+        """
+        if self._abandoned:
+            return
+        self._closing = True
+        self.node.engine.handover.decline()
+        if self._to_start.pop("threads", False):
+            self._ticker.end_unstarted()
+        can_wait = not in_own_thread() and not self.backups.reads_here()
+        self._handed_over = self._handed_over or not can_wait
+        if can_wait and farewell:
+            self.futures.await_answers()
+            seconds = REVOKE_TIMEOUT if self.node.engine.state.leader is not None else 0.0
+            self.node.leases.end_all(seconds)
+            if self._attached is not None:
+                self._attached.await_ended_leases(seconds)
+        self._ticker.stop()
+        if not can_wait:
+            return
+        while not self._ticker.join(STUCK_POLL):
+            if (stuck := self.node.stuck) is not None:
+                self._leave_behind(stuck)
+                return
+        # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
+        self._automatic.join(self._stuck_after)
+        for part in (
+            *self._helpers,
+            self._watching,
+            self.futures,
+            self._request_handler,
+            self._attached,
+            self._connected,
+        ):
+            if part is not None and part is not self._automatic:
+                part.join()
+        self._log_writer.finish()
+        self._log_writer.join()
+        _open_hosts.discard(self)
+
+    def _leave_behind(self, stuck: watchdog.Stuck) -> None:
+        """Stop waiting for a node that is stuck, and make further calls fail."""
+        self._handed_over = True
+        if self.node.failure is None:
+            closed = ClosedError("this ReplicatedDict is closed")
+            self.node.proposals.refuse(closed)
+            self.node.fail_calls(closed)
+        logger.error(
+            "%s: this node could not be closed, because it has been stuck on its %s for %.0f s. Everything that it "
+            "acknowledged is on disk. %s stays locked until the node runs again, or this process ends",
+            self.address, stuck.on, stuck.seconds, self.path,
+        )  # fmt: skip
+
+    def close_unreferenced(self) -> None:
+        """Close the node if the program has not done so. Called when its dict is no longer referenced, and when the
+        interpreter exits."""
+        if self._closing or self._abandoned:
+            return
+        try:
+            warn_unclosed(self.path)
+        finally:
+            self.close()
+
+    def share(self, node_process: NodeProcessState | None = None) -> None:
+        """Let other processes of the same user on this machine attach. `node_process` is given only in a process
+        dedicated to running the node.
+
+        Raises `ReplidictError` if the socket can't be opened. If the node has stopped, raises the error that stopped
+        it.
+        """
+        self._node_process = node_process
+        self._attached = self.node.call(
+            lambda: AttachedProcesses(
+                self.node, self.directory.path, self.cluster, self.backups, self._security_settings, node_process
+            )
+        ).result()
+
+    def status(self) -> Status:
+        """Return the node's status, including the attached processes."""
+        return self.node.status() if self._attached is None else self._attached.status()
+
+    def _end(self, error: ReplidictError) -> None:
+        self.node.fail_calls(error)
+        if self._attached is not None:
+            self._attached.close(error)
+        self._connected.close(error)
+        for helper in self._helpers:
+            helper.stop()
+        if self._request_handler is not None:
+            self._request_handler.close()
+        self.backups.end(error)
+
+    def _release_resources(self) -> None:
+        """Release the directory and everything else that the node used. Called when the node's thread exits."""
+        self._released, self.node.stuck = True, None
+        self._watching.stop()
+        self._path_listener.close()
+        self.futures.finish()
+        self._waker.close()
+        _files.discard(self.directory.file)
+        self.directory.close()
+        if self._handed_over:
+            self._log_writer.finish()  # `close` returned early, and may not have done this
+        if self.node.failure is not None:
+            self.stop_callbacks.tell(self.node.failure)
+
+    def release_in_child(self) -> None:
+        """Release what a forked child has inherited. The child has only one thread, so this must not wait for other
+        threads."""
+        self._abandoned = True
+        self._to_start.clear()
+        self.node.abandon(
+            ClosedError(
+                "this ReplicatedDict belongs to the parent process: open it with share=True there, and the children "
+                "can use it, too"
+            )
+        )
+        _of_parents.append(self.node)
+        self._waker.abandon()
+
+
+def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
+    """Return the error for a directory that is opened with `address` but belongs to the node `owner`. `alone` means
+    that the owner has no peers."""
+    text = (
+        f"{path} belongs to the node {owner}, not to {address}: open it under its own address, or give this node an "
+        "empty directory"
+    )
+    if address != NO_NETWORK and alone:
+        text += f", or move it to the new one: replidict recover {path} --address {address}"
+    return ValueError(text)
+
+
+def founded_alone(path: Path, address: str) -> ValueError:
+    """Return the error for a node that founded its cluster alone and is opened with `peers=`."""
+    return ValueError(
+        f"{path}: {address} founded a cluster alone, and the peers= are not in it, so they would never see what is "
+        "written here. To form a cluster with them, give this node an empty directory: what is in this one is not "
+        "taken along. To keep it, leave out peers= here, and start each peer with an empty directory and "
+        f"join={address}"
+    )
+
+
+def locked(path: str | os.PathLike[str]) -> Directory:
+    """Lock the directory of a node. Raises `StorageError` if it can't be locked.
+
+    Another node of this process may still hold the lock, because its dict was closed in a thread that could not wait
+    for the node to stop. In that case, this waits until that node has stopped.
+    """
+    try:
+        return Directory(path)
+    except InUseError:
+        ending = [runner for runner in list(_open_hosts) if runner._handed_over and runner.path == absolute(path)]
+        if not ending:
+            raise
+    for runner in ending:
+        runner.close()
+    return Directory(path)
+
+
+_open_hosts: weakref.WeakSet[NodeRunner] = weakref.WeakSet()
+_of_parents: list[RaftNode] = []  # kept forever: a forked child must not even close its parent's SQLite connection
+
+
+_files: set[Path] = set()
+"""The databases that this process has open or is opening."""
+
+_files_of_parents: set[tuple[int, int] | None] = set()
+
+
+def _inode(file: Path) -> tuple[int, int] | None:
+    """Return a file's device and inode, or None if it doesn't exist. SQLite identifies files by this pair."""
+    try:
+        found = file.stat()
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino
+
+
+def _after_fork_in_child() -> None:
+    _files_of_parents.update(map(_inode, _files))
+    _files_of_parents.discard(None)
+    _files.clear()
+    for runner in list(_open_hosts):
+        runner.release_in_child()
+    _open_hosts.clear()
+
+
+in_forked_child(_after_fork_in_child)
+
+
+_close_open_hosts = partial(close_all, _open_hosts)
+atexit.register(_close_open_hosts)
+
+
+def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:
+    """Return the factory that the engine calls to create the node's transport."""
+    options, identity, old = settings.options, store.identity, frozenset(old_clusters(store.recovered))
+
+    def transport(engine: Engine, node: NodeName, others: set[NodeName]) -> TcpTransport:
+        made = TcpTransport(
+            engine,
+            node,
+            others,
+            poller=engine.poller,
+            identity=NodeIdentity(
+                identity.cluster_id,
+                identity.node_id,
+                identity.address,
+                options.lease_reads,
+                new_process_id(),
+                old_clusters=old,
+            ),
+            listen=settings.listen,
+            security=security,
+            clock=clock,
+            max_frame_bytes=options.max_frame_bytes,
+            timeouts=Timeouts.of(options),
+        )
+        cleanup.callback(made.destroy)
+        return made
+
+    return transport
+
+
+def _admit(directory: Directory, address: str, listen: str | None, join: Joiner) -> InitialState:
+    for sock in listening(address, listen):  # fail before joining if this node can't listen on its address
+        sock.close()
+    return join.join_cluster(directory.new_identity())
+
+
+def _resume_joining(directory: Directory, settings: NodeSettings) -> InitialState:
+    """Continue an interrupted `join=` with `discover=`. The node may have been admitted, so it must never found."""
+    for sock in listening(settings.address, settings.listen):  # fail before the directory belongs to this address
+        sock.close()
+    return without_cluster(directory.new_identity(), Promises(joining="unknown"))
+
+
+def _found(directory: Directory, settings: NodeSettings) -> InitialState:
+    if settings.discover is not None:
+        return without_cluster(uuid.uuid4().hex, Promises())
+    if directory.joining.exists():
+        raise ValueError(
+            f"{directory.path} is that of a node that was about to join a cluster, which may have let it in already: "
+            "give join= again, or, to found a cluster instead, an empty directory"
+        )
+    return founded_by(settings.founders)

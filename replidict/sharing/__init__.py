@@ -1,0 +1,1 @@
+"""Runs in a program that has `share=True`: starts the node process, and attaches to it."""

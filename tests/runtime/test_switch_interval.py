@@ -1,0 +1,205 @@
+"""The switch interval is lowered only in a busy program, only while calls are under way, and only from its default."""
+
+import os
+import queue
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from replidict import Options, ReplicatedDict
+from replidict.runtime import gil_monitor
+from replidict.runtime.gil import HAS_GIL
+from replidict.runtime.switch_interval import DEFAULT
+from replidict.testing import Cluster
+from tests.support.clusters import wait_until
+from tests.support.internals import copy_of
+
+pytestmark = pytest.mark.skipif(not HAS_GIL, reason="without a GIL, no thread waits for it")
+
+
+@pytest.fixture(autouse=True)
+def changes(monkeypatch):
+    """The values to which the switch interval is set."""
+    found, set_interval = [], sys.setswitchinterval
+    monkeypatch.setattr(sys, "setswitchinterval", lambda seconds: (found.append(seconds), set_interval(seconds)))
+    yield found
+    set_interval(DEFAULT)
+
+
+@pytest.fixture
+def for_ever(monkeypatch):
+    """Time alone doesn't restore the interval."""
+    monkeypatch.setattr(gil_monitor, "LINGER", 3600.0)
+
+
+@contextmanager
+def computing():
+    """Let a thread compute."""
+    done = []
+
+    def compute():
+        while not done:
+            sum(range(100))
+
+    thread = threading.Thread(target=compute)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.append(True)
+        thread.join()
+
+
+def is_lowered():
+    return sys.getswitchinterval() == pytest.approx(0.0002)
+
+
+def monitor(d):
+    return copy_of(d).gil
+
+
+def write_until(d, condition, what):
+    wait_until(lambda: (d.set("k", 1), condition())[1], what)
+
+
+def lower(d):
+    """Write until this dict's node has lowered the interval."""
+    write_until(d, lambda: monitor(d).restore_at != float("inf"), "the node lowers the interval")
+
+
+@pytest.mark.parametrize("share", [False] if sys.platform == "win32" else [False, True])
+def test_it_is_lowered_while_a_busy_program_writes(tmp_path, share):
+    """It is restored when the writes stop, although the program goes on computing. The status shows the wait."""
+    with ReplicatedDict(tmp_path, share=share) as d, computing():
+        write_until(d, is_lowered, "the interval is lowered")
+        assert d.status().gil_wait > 0
+        wait_until(lambda: sys.getswitchinterval() == DEFAULT, "the interval is restored")
+
+
+def test_a_linearizable_read_lowers_it():
+    """It has to wait for the node's thread, as a write does."""
+    with Cluster(options=Options()) as cluster, computing():
+        wait_until(lambda: (cluster[0].get("k", linearizable=True), is_lowered())[1], "the interval is lowered")
+
+
+def test_a_program_that_is_not_busy_sees_no_change(d, changes):
+    """That includes a program that writes as fast as it can."""
+    for number in range(2000):
+        d["k"] = number
+    assert changes == []
+
+
+def test_it_is_restored_when_the_program_calms_down(d):
+    """The writes go on."""
+    with computing():
+        lower(d)
+    write_until(d, lambda: sys.getswitchinterval() == DEFAULT, "the interval is restored")
+
+
+def test_waiting_is_no_call(tmp_path, changes):
+    """A busy program waits for a job, a lock and a change, and its leases are renewed, but the interval stays. Nor
+    do waits that begin and time out change it."""
+    with ThreadPoolExecutor(3) as pool, ReplicatedDict(tmp_path) as d, d.lock("taken", ttl=3):
+        node = copy_of(d)
+        waits = [pool.submit(wait) for wait in (d.queue("jobs/", ttl=3).get, d.lock("taken", ttl=3).acquire)]
+        waits.append(pool.submit(d.watch().next, 600))
+        wait_until(lambda: d.status().waiting and node.machine.coordination.queues.waiting, "all are waiting")
+        with computing():
+            wait_until(lambda: monitor(d).is_busy, "the node notices the computing thread")
+            index = d.status().applied_index
+            wait_until(lambda: d.status().applied_index >= index + 2, "the leases are renewed")
+            with pytest.raises(queue.Empty):
+                d.queue("jobs/", ttl=3).get(timeout=0.2)
+            assert not d.lock("taken", ttl=3).acquire(timeout=0.2)
+            assert changes == [] and not any(wait.done() for wait in waits)
+
+
+@pytest.mark.parametrize(("own", "option"), [(0.004, 0.0002), (1e-9, None), (DEFAULT, None), (DEFAULT, 0.01)])
+def test_it_is_left_alone(tmp_path, changes, own, option):
+    """The program has set its own interval, or the option is off, or it is no shorter than the default."""
+    sys.setswitchinterval(own)
+    with ReplicatedDict(tmp_path, options=Options(switch_interval=option)) as d, computing():
+        write_until(d, lambda: monitor(d).is_busy, "the node notices the computing thread")
+        d["k"] = 2
+    assert changes == [own]
+
+
+def test_a_value_that_is_set_meanwhile_stays(d, for_ever):
+    """The program sets its own interval while it is lowered."""
+    with computing():
+        lower(d)
+        sys.setswitchinterval(0.001)
+        d["k"] = 2
+        d.close()
+    assert sys.getswitchinterval() == pytest.approx(0.001)
+
+
+def test_the_last_dict_to_close_restores_it(tmp_path, for_ever):
+    """Two dicts share one controller, so neither mistakes the lowered value for the program's own."""
+    with ReplicatedDict(tmp_path / "a") as one, ReplicatedDict(tmp_path / "b") as other, computing():
+        lower(one)
+        lower(other)
+        one.close()
+        assert is_lowered()
+        other.close()
+        assert sys.getswitchinterval() == DEFAULT
+
+
+def test_the_shortest_interval_of_two_dicts_applies(tmp_path, for_ever):
+    """It doesn't matter which of them lowers it first."""
+    longer = Options(switch_interval=0.001)
+    with ReplicatedDict(tmp_path / "a", options=longer) as one, ReplicatedDict(tmp_path / "b") as other, computing():
+        for d in (one, other, one):
+            lower(d)
+        assert is_lowered()
+    assert sys.getswitchinterval() == DEFAULT
+
+
+def test_an_interval_that_python_would_round_to_0_is_refused():
+    with pytest.raises(ValueError, match="at least a microsecond"):
+        Options(switch_interval=1e-7)
+
+
+def test_a_long_native_call_is_not_taken_for_many_turns():
+    """Computing threads take longer turns at the default interval, but a native call lasts as long as it does."""
+    assert gil_monitor.scaled_wait(0.0002, 0.0002, DEFAULT) == pytest.approx(DEFAULT)
+    assert gil_monitor.scaled_wait(0.1, DEFAULT, DEFAULT) == 0.1
+    assert 10 < gil_monitor.scaled_wait(10, 0.0002, DEFAULT) < 20
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
+def test_a_forked_child_has_the_default(d, for_ever):
+    """The parent keeps the lowered interval."""
+    with computing():
+        lower(d)
+        if not (child := os.fork()):
+            os._exit(sys.getswitchinterval() != DEFAULT)
+        assert os.waitpid(child, 0)[1] == 0
+        assert is_lowered()
+
+
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import sys, time
+from replidict import ReplicatedDict
+
+def compute():
+    while True:
+        sum(range(100))
+
+monkey.get_original("_thread", "start_new_thread")(compute, ())
+with ReplicatedDict(sys.argv[1]) as d:
+    end = time.monotonic() + 1
+    while time.monotonic() < end:
+        d["k"] = 1
+        assert sys.getswitchinterval() == 0.005
+"""
+
+
+def test_nothing_changes_under_gevent(tmp_path):
+    """That holds even if a real thread computes."""
+    subprocess.run([sys.executable, "-c", UNDER_GEVENT, str(tmp_path)], check=True, timeout=120)

@@ -1,0 +1,107 @@
+"""A node whose thread is stuck says so, and nobody waits for it for ever. One that is only slow is not blamed."""
+
+import os
+import signal
+import sys
+import threading
+
+import pytest
+from starlette.testclient import TestClient
+
+from replidict import OutcomeUnknown, ReplicatedDict, StorageError
+from replidict.http import asgi
+from replidict.runtime.watchdog import INTERVAL, Sample, Watchdog
+from tests.support.clusters import wait_until
+from tests.support.hanging_disk import hanging, hurry_watchdog
+from tests.support.processes import stop
+from tests.support.share import opened, running
+
+
+@pytest.fixture
+def quick_watchdog(monkeypatch):
+    hurry_watchdog(monkeypatch.setattr)
+
+
+@pytest.mark.parametrize(
+    ("situation", "verdict"),
+    [
+        ({}, "disk"),
+        ({"process": 1.0}, "disk"),  # the disk hangs, and the program is busy
+        ({"own": 0.002, "process": 0.002}, "disk"),  # a driver polls
+        ({"uses_files": False, "own": 1.0, "process": 1.0}, "code"),  # a finalizer spins
+        ({"turns": 1}, None),  # every commit is slow, but ends
+        ({"moves": 1}, None),  # a long step
+        ({"own": 0.5, "process": 0.5}, None),  # a long call into SQLite
+        ({"own": 0.002, "process": 1.0}, None),  # busy threads leave it a small share of the GIL
+        ({"interval": 30.0}, None),  # the process is paused, or a call in C keeps the GIL
+    ],
+)
+def test_what_counts_as_stuck(situation, verdict):
+    """`own` and `process` are the shares of a processor that the node's thread and the whole process use."""
+    given = {"interval": INTERVAL, "turns": 0, "moves": 0, "uses_files": True, "own": 0, "process": 0} | situation
+    now = 0.0
+
+    def sample():
+        return Sample(now * given["moves"], "f", given["uses_files"], now * given["own"], now * given["process"])
+
+    watchdog, verdicts = Watchdog("node", 5.0, sample, now), []
+    for check in range(40):
+        now += given["interval"]
+        stuck = watchdog.check(check * given["turns"], now)
+        verdicts.append(stuck and stuck.on)
+    assert verdicts == [None] * 10 + [verdict] * 30
+
+
+def test_a_hanging_disk_is_reported_until_it_responds(tmp_path, caplog, quick_watchdog):
+    """The log, the status, /healthz and the metrics show it, and calls without a timeout of their own fail."""
+    with ReplicatedDict(tmp_path / "d") as d, TestClient(asgi(d), base_url="http://localhost") as http:
+        d["k"] = 1
+        with hanging(d):
+            with pytest.raises(OutcomeUnknown):
+                d.set("k", 2, timeout=0.5)
+            with pytest.raises(StorageError, match="stuck"):
+                d.backup(tmp_path / "backup")
+            status = d.status()
+            assert (status.stuck_on, status.is_leader, status.role, status.leader) == ("disk", False, "follower", None)
+            assert status.stuck_seconds >= 1 and d["k"] == 1
+            assert http.get("/healthz").status_code == 503
+            metrics = http.get("/metrics").text
+            assert 'replidict_role{role="leader"} 0' in metrics and "replidict_stuck_seconds 0.0\n" not in metrics
+            wait_until(lambda: "its disk does not respond" in caplog.text, "it is logged")
+        wait_until(lambda: d.status().stuck_on is None and "runs again" in caplog.text, "it has recovered")
+        assert d.status().is_leader and http.get("/healthz").status_code == 200
+
+
+def test_close_does_not_wait_for_a_hanging_disk(tmp_path, caplog, quick_watchdog):
+    """The node finishes closing by itself if the disk responds again."""
+    d = ReplicatedDict(tmp_path)
+    d["k"] = 1
+    with hanging(d):
+        with pytest.raises(OutcomeUnknown):
+            d.set("k", 2, timeout=0.5)
+        closing = threading.Thread(target=d.close)
+        closing.start()
+        closing.join(60)
+        assert not closing.is_alive() and "could not be closed" in caplog.text
+    wait_until(lambda: d.status().stuck_on is None, "it runs again")
+    with ReplicatedDict(tmp_path) as again:
+        assert again["k"] == 2
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+def test_a_silent_node_process_is_reported(tmp_path, caplog, monkeypatch):
+    """An attached process can't tell why the node is silent, so it doesn't blame the disk."""
+    monkeypatch.setattr("replidict.runtime.watchdog.STUCK_AFTER", 2.0)
+    with opened(tmp_path / "d") as d:
+        d["k"] = 1
+        node = running(tmp_path / "d")
+        stop(node)
+        try:
+            wait_until(lambda: d.status().stuck_on == "process", "it has noticed")
+            assert not d.status().is_leader
+            wait_until(lambda: "has been silent" in caplog.text, "it is logged")
+        finally:
+            os.kill(node, signal.SIGCONT)
+        wait_until(lambda: d.status().is_leader, "the node reports again")
+        d["k"] = 2
+        assert "disk does not respond" not in caplog.text
