@@ -203,6 +203,16 @@ def test_some_imports_are_forbidden() -> None:
     assert not wrong
 
 
+def test_the_api_asks_the_copy():
+    """`api` and `aio` read keys through a `Keyspace`, and ask the copy for everything else. So a copy need not be a
+    whole state machine."""
+    ours = [module for module in modules() if folder_of(module) in ("api", "aio")]
+    wrong = [f"{each}:{node.lineno}" for each in ours for node in nodes(each, ast.Attribute) if node.attr == "machine"]
+    forbidden = {"machine.state_machine", "machine.key_map", "machine.coordination", "copy.key_ranges"}
+    wrong += [f"{each} imports {other}" for each in ours for other in inner_imports(each) & forbidden]
+    assert not wrong
+
+
 def test_no_folder_is_crowded():
     """A folder has at most 20 modules, and the top level at most 10."""
     counts = Counter(path.parent for path in ROOT.rglob("*.py") if path.name != "__init__.py" or path.parent == ROOT)

@@ -116,10 +116,9 @@ class DictCore(Generic[K, V]):
     ) -> None:
         """`view` defaults to the whole dict, without a type."""
         self.runner, self.copy, self.options, self.timeout = runner, runner.copy, options, timeout
-        machine = self.copy.machine
         self.keyspace, self.codec = view or (
-            Keyspace(machine, options),
-            ValueCodec(labelled(codec, machine.is_fully_labelled), options),
+            Keyspace(self.copy, options),
+            ValueCodec(labelled(codec, self.copy.is_fully_labelled), options),
         )
         self.operations = Operations[K, V](self.copy, self.keyspace, self.codec)
         self.parent: DictCore[Any, Any] | None = None
@@ -127,10 +126,10 @@ class DictCore(Generic[K, V]):
 
     @classmethod
     def owning(cls, runner: Runner, codec: Codec, options: Options, timeout: float) -> DictCore[K, V]:
-        """Return the core of a newly opened dict. The host is closed when the core is garbage-collected."""
+        """Return the core of a newly opened dict. The runner is closed when the core is garbage-collected."""
         core = cls(runner, codec, options, timeout)
         core.copy.timeout = timeout
-        # When the interpreter exits, `open_node` and `copy_host` close all nodes that are still open.
+        # When the interpreter exits, `copy.runner` closes all dicts that are still open.
         weakref.finalize(core, runner.close_unreferenced).atexit = False
         return core
 

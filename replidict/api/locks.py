@@ -303,8 +303,7 @@ def waiting_for(blocking: object, timeout: float | None, answer: float) -> tuple
 
 def not_obtained(copy: DictCopy, name: str, seconds: float) -> LockTimeout:
     """Return the error for a `with` block whose lock was not acquired in time."""
-    lock = copy.machine.coordination.locks.by_name.get(name)
-    tickets = [] if lock is None else list(lock.holders.values())[:3]
+    tickets = copy.holders_of(name)[:3]
     mine = copy.locks.holder
     held = "; ".join(f"{t.holder}{' (this process)' * (t.holder == mine)} {t.info}".strip() for t in tickets)
     if held and copy.status().leader is not None:  # without a leader, this information may be outdated

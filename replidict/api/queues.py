@@ -145,8 +145,7 @@ class BaseJob(Unpicklable, Generic[V]):
         """Whether this process still has the job, as far as it knows."""
         if self._ended or self._request.over:
             return False
-        held = self._core.copy.machine.coordination.queues.held
-        return not self._request.finishing or self._request.number in held
+        return not self._request.finishing or self._core.copy.has_job(self._request.number)
 
     def _finish_with(self, t: Transaction[Any, Any]) -> None:
         state = state_of(t, self._core.copy, "done(t)")
@@ -156,7 +155,7 @@ class BaseJob(Unpicklable, Generic[V]):
 
     def _note_failure(self, reason: str | BaseException) -> None:
         """Have the reason stored with the job when it is given back, unless a member's release is too old for that."""
-        if self._core.copy.machine.level >= cmd.EndAttempt.level:
+        if self._core.copy.feature_level.current >= cmd.EndAttempt.level:
             self._request.failure = error_text(reason)
 
     def _report(self, waiter: Waiter, error: BaseException) -> Steps[None]:
@@ -246,7 +245,7 @@ class BaseJob(Unpicklable, Generic[V]):
             raise
         if isinstance(result, bool):
             self._ended = how
-        elif sent and request.lease.id in copy.machine.coordination.leases.open and not self._taken_away:
+        elif sent and copy.is_lease_open(request.lease.id) and not self._taken_away:
             self._ended = sent  # an earlier command with an unknown outcome was applied after all
         else:
             self._ended = LOST
@@ -257,7 +256,7 @@ class BaseJob(Unpicklable, Generic[V]):
     @property
     def _taken_away(self) -> str | None:
         """Why the cluster has taken the job from this worker although its lease was open, or None if it has not."""
-        return self._core.copy.machine.coordination.queues.taken_away.get(self._request.number)
+        return self._core.copy.why_taken_away(self._request.number)
 
     def _check_ended(self, how: str) -> None:
         if self._ended in ("", LOST) and (why := self._taken_away):
@@ -400,8 +399,8 @@ class BaseQueue(Unpicklable, Generic[V]):
         """Return how many jobs are waiting, delayed or running, according to this node's copy."""
         copy = self._core.copy
         copy.await_copy()
-        queues = copy.machine.coordination.queues
-        return queues.count(self._prefix) if self._prefix in queues.series else self.counts().waiting
+        length = copy.queue_length(self._prefix)
+        return self.counts().waiting if length is None else length
 
     def __bool__(self) -> bool:
         """A queue is always true, even if it is empty."""
@@ -501,7 +500,7 @@ class BaseQueue(Unpicklable, Generic[V]):
     def _take(self, waiter: Waiter, block: bool, timeout: float | None) -> Steps[Held]:
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
-        if self._prefix not in core.copy.machine.coordination.queues.series:
+        if core.copy.series(self._prefix) is None:
             within = core.timeout if seconds is None else min(seconds + 1.0, core.timeout)
             yield from adopting(waiter, self._prefix, True, within)
         held = yield from acquire(waiter, core, self._spec, seconds, wait)
@@ -673,12 +672,8 @@ def all_counts(core: DictCore[Any, Any], timeout: float | None) -> dict[str, Job
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
     copy, own = core.copy, core.keyspace.full_prefix("")
     copy.await_copy(core.seconds(timeout))
-    indexes = copy.machine.coordination.queues.indexes.copy()
-    return {
-        prefix.removeprefix(own): JobCounts(*indexes[prefix].counts())
-        for prefix in sorted(indexes)
-        if prefix.startswith(own) and prefix != own
-    }
+    counts = sorted(copy.job_counts(own).items())
+    return {prefix.removeprefix(own): JobCounts(*each) for prefix, each in counts if prefix != own}
 
 
 def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:

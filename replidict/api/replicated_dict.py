@@ -24,7 +24,6 @@ from replidict.api.transaction import Transaction, check_page, conflict
 from replidict.api.views import Items, Keys, Values, Versioned, contents, seconds_until, versioned_of
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
-from replidict.copy.key_ranges import with_deadline, with_deadlines
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
 from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, brief, raise_copy
 from replidict.machine.codec import DEFAULT_CODEC, Codec
@@ -187,9 +186,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             discover=listed,
             voter_count=voter_count_of(voter_count, listed is not None),
         )
-        open_node = opener(settings, codec, source)
+        open_here = opener(settings, codec, source)
         runner = (
-            AttachedRunner(path, settings, codec, options, seconds, source) if share else open_node(self._locked(path))
+            AttachedRunner(path, settings, codec, options, seconds, source) if share else open_here(self._locked(path))
         )
         self._use(DictCore.owning(runner, codec, options, seconds))
 
@@ -293,7 +292,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def _use(self, core: DictCore[K, V]) -> None:
         self._core, self._runner = core, core.runner
         # Plain reads are so fast that each attribute lookup counts.
-        self._machine, self._decode, self._decode_quickly = (
+        self._map, self._decode, self._decode_quickly = (
             core.keyspace.map,
             core.codec.decode,
             core.codec.decode_quickly,
@@ -364,10 +363,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         this machine can't decode the value."""
         if type(key) is str:  # a fast path
             try:
-                item = self._machine.readable[key]
+                item = self._map.readable[key]
             except KeyError:
                 raise KeyError(key) from None
-        elif (found := self._machine.find(key)) is not None:
+        elif (found := self._map.find(key)) is not None:
             item = found
         else:
             raise KeyError(key)
@@ -431,8 +430,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         if linearizable or max_staleness is not None or timeout is not None:
             self._catch_up(linearizable, max_staleness, timeout)
-        machine = self._machine
-        item = machine.readable.get(key) if type(key) is str else machine.find(key)
+        item = self._map.readable.get(key) if type(key) is str else self._map.find(key)
         if item is None:
             return default
         try:
@@ -490,7 +488,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.snapshot() == d.copy() == {"a": 1, "b": 2}
             True
         """
-        return {key: self._decode(key, item.value) for key, item in self._machine.copy().items()}  # type: ignore[misc]
+        return {key: self._decode(key, item.value) for key, item in self._map.copy().items()}  # type: ignore[misc]
 
     @overload
     def scan(
@@ -570,32 +568,30 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if not versioned:
             return [(key, decode(key, item.value)) for key, item in keyspace.pairs(prefix, after, limit, reverse)[1]]
         copy = self._core.copy
-        page = with_deadlines(
-            copy.machine, self._machine.find, lambda: keyspace.pairs(prefix, after, limit, reverse)[1]
-        )
+        page = keyspace.pairs_with_deadlines(prefix, after, limit, reverse)
         return [(key, versioned_of(decode(key, item.value), item, deadline, copy)) for key, item, deadline in page]
 
     @override
     def __contains__(self, key: object) -> bool:
         """Return whether this node's copy has the key."""
         if type(key) is str:
-            return key in self._machine.readable
-        return self._machine.find(key) is not None
+            return key in self._map.readable
+        return self._map.find(key) is not None
 
     @override
     def __len__(self) -> int:
         """Return the number of keys in this node's copy."""
-        return self._machine.count()
+        return self._map.count()
 
     @override
     def __iter__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in insertion order."""
-        return iter(self._machine.copy())  # type: ignore[arg-type]
+        return iter(self._map.copy())  # type: ignore[arg-type]
 
     @override
     def __reversed__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys, in reverse insertion order."""
-        return reversed(self._machine.copy())  # type: ignore[arg-type]
+        return reversed(self._map.copy())  # type: ignore[arg-type]
 
     @override
     def keys(self) -> Keys[K]:
@@ -611,12 +607,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> list(d.items()), list(d.keys()), list(d.values())
             ([('a', 1), ('b', 2)], ['a', 'b'], [1, 2])
         """
-        return Items(self, self._machine.copy, self._decode)
+        return Items(self, self._map.copy, self._decode)
 
     @override
     def values(self) -> Values[V]:
         """Return a view of the values. Each iteration uses a consistent snapshot, and may raise `DecodingError`."""
-        return Values(self, self._machine.copy, self._decode)
+        return Values(self, self._map.copy, self._decode)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
@@ -1557,7 +1553,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     def _with_deadline(self, key: object) -> tuple[Item | None, int | None]:
         self._core.await_loaded()
-        return with_deadline(self._core.copy.machine, self._machine.find, key)
+        return self._core.keyspace.with_deadline(key)
 
     def lease(self, ttl: float = 10.0) -> Lease:
         """Request a lease. The node's own thread renews it until it is revoked or this process ends.
@@ -1813,7 +1809,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         copy = self._core.copy
         if not copy.is_readable:
             copy.await_copy()
-        return copy.machine.shown_revision
+        return copy.shown_revision
 
     def status(self) -> Status:
         """Return the state of this node, and what it knows about its cluster.
@@ -2031,7 +2027,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         if not self._core.copy.is_readable:
             state = "not up to date yet"
         elif self._core.copy.failure is None:
-            items = self._machine.copy()
+            items = self._map.copy()
             state = f"{len(items)} keys: {contents(items.items(), self._decode)}"
         else:
             state = "closed"

@@ -54,8 +54,8 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def __init__(self, core: DictCore[Any, V], prefix: str, after: int | None, wake: Callable[[], object]) -> None:
         core.await_loaded()
         super().__init__(core, wake)
-        self.prefix = prefix
-        self._series = self._copy.machine.coordination.queues.series.get(prefix)  # as last seen (rule 3)
+        self.prefix, self._items = prefix, core.keyspace.whole.map
+        self._series = self._copy.series(prefix)  # as last seen (rule 3)
         self.position = last_of(self._copy, prefix) if after is None else after or self._oldest() - 1
         if after:
             self._check_if_ahead(after, lambda: last_of(self._copy, prefix))
@@ -100,7 +100,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
 
     def _check_not_destroyed(self) -> None:
         """Raise `HistoryLost` if the stream has been destroyed since this reader last saw it (rule 3)."""
-        seen, series = self._series, self._copy.machine.coordination.queues.series.get(self.prefix)
+        seen, series = self._series, self._copy.series(self.prefix)
         if seen is None or not seen.last or (series and series.last >= seen.last and seen.since in (0, series.since)):
             self._series = series
             return
@@ -114,11 +114,11 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
     def _next(self) -> Entry[V] | None:
         number = self.position + 1
         key = key_of(self.prefix, number)
-        item = self._copy.machine.find(key)
+        item = self._items.find(key)
         self._check_not_destroyed()
         if item is None:
             last = last_of(self._copy, self.prefix)  # slow if the entries were imported and are not a stream yet
-            item = self._copy.machine.find(key)  # rule 1
+            item = self._items.find(key)  # rule 1
             if item is None:
                 return self._after_gap(number, last)
         entry: Entry[V] = Entry(number, self._decode(key, item.value))
@@ -130,7 +130,7 @@ class EntryReader(Reader[Entry[V]], Generic[V]):
         Returns None if the entry has not been appended yet. Raises `HistoryLost` if it was removed."""
         if last < number:
             return None
-        series = self._copy.machine.coordination.queues.series.get(self.prefix)
+        series = self._copy.series(self.prefix)
         oldest = self._oldest(self.position)
         skipped_to = oldest - 1 if series is None else dict(series.gaps).get(number)
         if self._begun and skipped_to is not None:

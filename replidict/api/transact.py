@@ -259,7 +259,7 @@ class Attempts:
     def _locked(self, keys: Iterable[Hashable]) -> list[Hashable] | None:
         """Return the keys whose locks are held by other transactions, according to this node's copy. The list is empty
         if only the lock `WHOLE` is held. Returns None if none of these locks is held."""
-        locks = self._copy.machine.coordination.locks.by_name
+        locks = self._copy.lock_names
         if not locks:
             return None
         found = [key for key in keys if (name := lock_of(key)) in locks and name not in self._lines]

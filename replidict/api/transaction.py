@@ -32,7 +32,6 @@ from replidict.errors import EncodingError, ReplidictError, TransactionConflict,
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
-from replidict.machine.transactions import conflicts
 from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
@@ -178,11 +177,10 @@ class Commit:
         return found
 
     def _with_sums(self, asked: cmd.Transact) -> cmd.Transact:
-        machine = self._keyspace.machine
-        changed = conflicts(asked, machine.readable, machine.settled)
+        changed = self._keyspace.conflicts(asked)
         if changed is not None:
             raise conflict([self._keyspace.decode(key) for key in changed])
-        return with_sums(asked, machine, self._codec.for_view(self._keyspace.whole))
+        return with_sums(asked, self._keyspace, self._codec.for_view(self._keyspace.whole))
 
     def operation(self) -> tuple[cmd.Transact, int]:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too

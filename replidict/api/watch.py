@@ -183,7 +183,7 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         self._read_up_to = 0 if snapshot else None
         """The revision that the watch had reached before the pending snapshot, or None if no snapshot is pending."""
         if after is not None:
-            self._check_if_ahead(after, lambda: self._copy.machine.revision)
+            self._check_if_ahead(after, lambda: self._copy.revision)
             try:
                 self.cursor = Cursor(self._copy.history, interest, wake, after)
                 return
@@ -243,15 +243,11 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
         between two steps (rule 2)."""
         if not self.wants_state:
             return
-        machine, wanted = self._copy.machine, self._interest.key
-        if wanted is None:
-            found: _State = machine.pairs()
-        else:
-            found = [(where, machine.items[where]) for where in wanted if where in machine.items]
+        revision, found = self._copy.revision, self._keyspace.snapshot(self._interest.key)
         if self._read_up_to is None:
             self._read_up_to = self.cursor.revision
-        self.cursor.restart(machine.revision)
-        self._state = machine.revision, found
+        self.cursor.restart(revision)
+        self._state = revision, found
         self.wants_state = False
 
     def _event(self, change: KeyChange) -> Event[K, V]:

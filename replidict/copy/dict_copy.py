@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from threading import get_ident
@@ -19,7 +19,9 @@ from replidict.copy.reads import Reads
 from replidict.copy.statistics import Statistics
 from replidict.copy.watch_history import History
 from replidict.errors import ReadTimeout, RemovedError, ReplidictError, StorageError, raise_copy, waits_for_itself
+from replidict.machine.locks import Ticket
 from replidict.machine.outcomes import Changes, Outcome
+from replidict.machine.queues import Series
 from replidict.machine.state_machine import StateMachine
 from replidict.options import Options
 from replidict.runtime.gil_monitor import GilMonitor
@@ -232,6 +234,61 @@ class DictCopy(ABC):
         self.failure = failure
         self.machine.withhold(partial(raise_copy, failure))
         self.is_readable = True  # so that no reader waits any more
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+    #
+    # What callers need to know besides keys and values, which they read through a `Keyspace`. Any thread may ask, and
+    # no query waits.
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last change that was applied."""
+        return self.machine.revision
+
+    @property
+    def shown_revision(self) -> int:
+        """The revision of the last change that readers can see."""
+        return self.machine.shown_revision
+
+    def is_fully_labelled(self) -> bool:
+        """Whether every value of a custom codec has a label (see `machine.custom_codec`)."""
+        return self.machine.is_fully_labelled()
+
+    def is_lease_open(self, lease: int) -> bool:
+        """Whether the lease with this id has been granted, and has not ended."""
+        return lease in self.machine.coordination.leases.open
+
+    @property
+    def lock_names(self) -> Collection[str]:
+        """The names of the locks that are held or waited for."""
+        return self.machine.coordination.locks.by_name.keys()
+
+    def holders_of(self, name: str) -> list[Ticket]:
+        """Return the holders of a lock."""
+        lock = self.machine.coordination.locks.by_name.get(name)
+        return [] if lock is None else list(lock.holders.values())
+
+    def series(self, prefix: str) -> Series | None:
+        """Return the numbering of the stream or queue with this prefix, or None if there is none."""
+        return self.machine.coordination.queues.series.get(prefix)
+
+    def queue_length(self, prefix: str) -> int | None:
+        """Return how many jobs of a queue are waiting, delayed or running, or None if there is no such queue."""
+        queues = self.machine.coordination.queues
+        return queues.count(prefix) if prefix in queues.series else None
+
+    def job_counts(self, under: str) -> dict[str, tuple[int, int, int, int]]:
+        """Return the number of jobs in each state, for each queue whose prefix begins with `under`."""
+        indexes = self.machine.coordination.queues.indexes.copy()
+        return {prefix: index.counts() for prefix, index in indexes.items() if prefix.startswith(under)}
+
+    def has_job(self, request: int) -> bool:
+        """Whether a worker's request holds a job."""
+        return request in self.machine.coordination.queues.held
+
+    def why_taken_away(self, request: int) -> str | None:
+        """Return why the cluster has taken the job from a request whose lease was open, or None if it has not."""
+        return self.machine.coordination.queues.taken_away.get(request)
 
     # -- the node's thread --------------------------------------------------------------------------------------------
 

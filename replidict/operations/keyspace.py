@@ -6,36 +6,39 @@ A *full key* is a key as the state machine stores it, with the prefix. All other
 from __future__ import annotations
 
 import warnings
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from typing import Any, Self
 
-from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order
+from replidict.copy.dict_copy import DictCopy
+from replidict.copy.key_ranges import count_keys, keys_in_order, pairs_in_order, with_deadline, with_deadlines
 from replidict.errors import EncodingError, brief
+from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
+from replidict.machine.transactions import conflicts
 from replidict.operations.arguments import encoded_key, found_key
 from replidict.options import Options
 
 
 class Keyspace:
-    """All keys of a state machine or, with a prefix, only the str keys that begin with it."""
+    """All keys of a copy or, with a prefix, only the str keys that begin with it."""
 
-    def __init__(self, machine: StateMachine, options: Options, prefix: str = "") -> None:
-        self.machine, self.options, self.prefix = machine, options, prefix
-        self.map = SubMap(machine, prefix) if prefix else machine
+    def __init__(self, copy: DictCopy, options: Options, prefix: str = "") -> None:
+        self._copy, self.machine, self.options, self.prefix = copy, copy.machine, options, prefix
+        self.map = SubMap(copy.machine, prefix) if prefix else copy.machine
         """The items, by the caller's keys."""
 
     def sub(self, prefix: str) -> Keyspace:
         """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
         if not isinstance(prefix, str) or not prefix:
             raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
-        return Keyspace(self.machine, self.options, self.full_prefix(prefix))
+        return Keyspace(self._copy, self.options, self.full_prefix(prefix))
 
     @property
     def whole(self) -> Keyspace:
         """The keyspace of the whole dict."""
-        return Keyspace(self.machine, self.options) if self.prefix else self
+        return Keyspace(self._copy, self.options) if self.prefix else self
 
     def full_prefix(self, prefix: str) -> str:
         """Convert a prefix of the caller's keys to a prefix of full keys."""
@@ -88,6 +91,28 @@ class Keyspace:
     ) -> tuple[int, list[tuple[str, Item]]]:
         """Return a revision and a sorted page of pairs, as `pairs_in_order` does."""
         return _pairs_under(self.machine, self.prefix, prefix, after, limit, reverse)
+
+    def pairs_with_deadlines(
+        self, prefix: str, after: str | None, limit: int | None, reverse: bool
+    ) -> list[tuple[str, Item, int | None]]:
+        """Return the page that `pairs` does, with the time on the cluster's clock at which each key expires."""
+        return with_deadlines(self.machine, self.map.find, lambda: self.pairs(prefix, after, limit, reverse)[1])
+
+    def with_deadline(self, key: object) -> tuple[Item | None, int | None]:
+        """Return the item of a key and the time at which it expires, as `key_ranges.with_deadline` does."""
+        return with_deadline(self.machine, self.map.find, key)
+
+    def snapshot(self, full_keys: Iterable[Hashable] | None) -> Collection[tuple[Hashable, Item]]:
+        """Return the items of these full keys, or of the whole dict. Only the copy's thread may call this, between two
+        steps. Any thread may read the result later."""
+        if full_keys is None:
+            return self.machine.pairs()
+        items = self.machine.items
+        return [(key, items[key]) for key in full_keys if key in items]
+
+    def conflicts(self, transaction: cmd.Transact) -> list[bytes] | None:
+        """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
+        return conflicts(transaction, self.machine.readable, self.machine.settled)
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""

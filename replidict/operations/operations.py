@@ -15,7 +15,6 @@ from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, O
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, key_at
-from replidict.machine.key_map import KeyMap
 from replidict.machine.transactions import add, number
 from replidict.operations.arguments import (
     check_no_pairs,
@@ -127,7 +126,7 @@ def added(key: Hashable, present: bytes | None, by: Any, default: Any, values: V
         raise type(error)(f"the value of {brief(key)} can't be incremented: {error}; it is unchanged") from error
 
 
-def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.Transact:
+def with_sums(asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec) -> cmd.Transact:
     """Replace each increment in a transaction with a write that stores the sum. The new transaction is applied only if
     the numbers have not changed.
 
@@ -143,7 +142,7 @@ def with_sums(asked: cmd.Transact, machine: KeyMap, values: ValueCodec) -> cmd.T
         where = canonical_key(write.key)
         if isinstance(write, cmd.Increment):
             if where not in so_far:
-                item = machine.readable.get(where)
+                item = keyspace.machine.readable.get(where)
                 checks.append((write.key, None if item is None else item.revision))
                 so_far[where] = None if item is None else item.value
             by, default = DEFAULT_CODEC.decode(write.by), DEFAULT_CODEC.decode(write.default)
@@ -504,7 +503,7 @@ class Operations(Generic[K, V]):
         by_full_keys = self._values.for_view(self._keyspace.whole)
 
         def look() -> tuple[Prepared, int | float | Decimal]:
-            made = with_sums(cmd.Transact([], [operation]), self._copy.machine, by_full_keys)
+            made = with_sums(cmd.Transact([], [operation]), self._keyspace, by_full_keys)
             data = made.writes[0].value  # type: ignore[union-attr]  # it is a `Rewrite`
             if isinstance(operation, cmd.IncrementExpiring) and made.checks[0][1] is None:  # the key is absent
                 created = cmd.Expiring(cmd.Put(operation.key, data), operation.ttl_ms, None)

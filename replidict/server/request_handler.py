@@ -200,7 +200,7 @@ class RequestHandler:
         self._codec, self._directory, self._status = codec, directory, status
         self._options = node.engine.state.options
         self._operations: Operations[Any, Any] = Operations(
-            node, Keyspace(node.machine, self._options), ValueCodec(codec, self._options)
+            node, Keyspace(node, self._options), ValueCodec(codec, self._options)
         )
         self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
         for left in directory.glob(f"{ASKED}*"):

@@ -20,6 +20,7 @@ from replidict.machine.key_map import KeyIndex, KeyMap
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import LoadedState, StateMachine
 from tests.support.clusters import Dict
+from tests.support.internals import copy_of
 from tests.support.state_machine import do, holding, opened, perform
 from tests.support.storage import put
 
@@ -215,18 +216,18 @@ def test_a_snapshot_ends_the_index() -> None:
 def test_the_index_is_built_by_the_first_scan(d: Dict) -> None:
     """Writes and plain reads create no index. The first scan does, and later ones use it."""
     d.update({"a": 1, "b": 2})
-    assert list(d) == ["a", "b"] and d._machine.key_index is None
+    assert list(d) == ["a", "b"] and copy_of(d).machine.key_index is None
     d.scan()
-    index = d._machine.key_index
+    index = copy_of(d).machine.key_index
     d["c"] = 3
-    assert d.scan("c") == [("c", 3)] and d._machine.key_index is index
+    assert d.scan("c") == [("c", 3)] and copy_of(d).machine.key_index is index
 
 
 def test_keys_of_other_types_come_last(d: Dict) -> None:
     """Without a prefix, keys of other types follow the strings, in the order of their bytes. A page can begin among
     them."""
     d.update({"b": 1, 2: 1, "a": 1, (1,): 1})
-    node = d._machine
+    node = copy_of(d).machine
     others = sorted(encode_key(key) for key in (2, (1,)))
     assert keys_in_order(node, "", None, None) == (["a", "b"], others)
     assert keys_in_order(node, "", None, 3) == (["a", "b"], others[:1])
@@ -238,7 +239,7 @@ def test_keys_of_other_types_come_last(d: Dict) -> None:
 def test_a_step_between_two_reads_is_noticed(d: Dict) -> None:
     """If an entry begins to be applied between two reads, both are repeated. The revision that is returned as surely
     included does not count an entry that is still being applied."""
-    machine = d._machine
+    machine = copy_of(d).machine
     d.increment("y")
     before = machine.revision
     steps = iter([1, 0, 0, 0])
@@ -262,10 +263,10 @@ def test_a_scan_that_is_always_disturbed_ends(d: Dict, monkeypatch: pytest.Monke
 
     def disturbed(self: KeyIndex, *arguments: Any) -> list[str] | None:
         found = texts(self, *arguments)
-        if self is d._machine.key_index:
+        if self is copy_of(d).machine.key_index:
             d["k1"] = d["k1"] + 1
         return found
 
     monkeypatch.setattr(KeyIndex, "texts", disturbed)
-    revision, pairs = pairs_in_order(d._machine, "k1", "k10", 3)
+    revision, pairs = pairs_in_order(copy_of(d).machine, "k1", "k10", 3)
     assert [key for key, _ in pairs] == ["k11", "k12", "k13"] and revision == d.revision

@@ -92,7 +92,7 @@ class Teller:
             return
         self._count += 1
         node, options = machine.node, machine.cluster.options
-        state = TransactionState(node, Keyspace(node.machine, options), ValueCodec(DEFAULT_CODEC, options))
+        state = TransactionState(node, Keyspace(node, options), ValueCodec(DEFAULT_CODEC, options))
         t: T = Transaction(state)
         bodies: list[Callable[[T], None]] = [
             self._open,
