@@ -254,7 +254,7 @@ class RaftNode(DictCopy, EngineListener):
             or self.feature_level.marked != self.store.format.level  # disconnect older nodes before anything is sent
             or engine.clock() >= self._full_step_due
         )
-        self.step_end.stepping, engine.needs_step = get_ident(), False
+        self.step_end.stepping = get_ident()
         try:
             if is_full:
                 self._answer_calls()
@@ -324,7 +324,7 @@ class RaftNode(DictCopy, EngineListener):
     def _step_read_only(self) -> None:
         engine = self.engine
         engine.transport.tick(engine.clock())
-        engine.needs_full_step = engine.needs_replication = engine.needs_step = False
+        engine.needs_full_step = engine.needs_replication = False
         self._timers_due = engine.clock() + LONGEST_PAUSE
         self._answer_calls()
         for feed in self.after_step:
@@ -349,7 +349,6 @@ class RaftNode(DictCopy, EngineListener):
             or self.leases.changed
             or engine.needs_full_step
             or engine.needs_replication
-            or engine.needs_step
             or (self.reads.new and self.reads.waiting)
         ):
             return -inf
@@ -359,7 +358,7 @@ class RaftNode(DictCopy, EngineListener):
     @override
     def is_due(self, due: float) -> bool:
         engine = self.engine
-        return engine.needs_step or engine.needs_replication or engine.needs_full_step or engine.clock() >= due
+        return engine.needs_replication or engine.needs_full_step or engine.clock() >= due
 
     def abandon(self, failure: ReplidictError) -> None:
         """Release the files in a forked child, where the node's thread does not exist. From now on, all calls raise

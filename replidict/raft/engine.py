@@ -93,8 +93,6 @@ class Engine(SyncObj):
         """Set when the next step must run every part of the node, not only replication."""
         self.needs_replication = True
         """Set when `replicate` has something to do."""
-        self.needs_step = False
-        """Set when reads may have been confirmed. That takes a step of the node, but no replication."""
         super().__init__(Node(state.address), [], SyncObjConf(autoTick=False), transportClass=transport)
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
@@ -279,8 +277,6 @@ class Engine(SyncObj):
         if type(message) is not msg.AppendReply:
             if not _is_plain(message, peer, state):
                 self.needs_full_step = True
-            elif type(message) is msg.LeaderConfirmed:
-                self.needs_step = True
             elif type(message) is not msg.ConfirmLeader:  # its handler sends the answer, so it needs no step
                 self.needs_replication = True
         elif (
