@@ -1814,7 +1814,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     def status(self) -> Status:
         """Return the state of this node, and what it knows about its cluster.
 
-        Does not block, and works on a closed dict.
+        Does not block, and works on a closed dict. If the node runs in another process, this is its latest report. A
+        dict that has not been used yet asks for the first report, and waits up to a second for it. Without a report,
+        the status shows no leader.
 
         Example:
             >>> d["a"] = 1

@@ -32,7 +32,9 @@ def fence_of(fence: Held | None, core: DictCore[Any, Any]) -> tuple[str, int] | 
     if not isinstance(fence, Held):
         raise ValueError(f"fence={brief(fence)}: must be a lock that is held: `with d.lock(...) as held`")
     if (copy := fence._copy) is not core.copy:
-        theirs, ours = copy.status(), core.runner.status()
+        if not core.copy.status().cluster_id:  # a connected process that has not reached its cluster yet
+            core.await_loaded()
+        theirs, ours = copy.status(), core.copy.status()
         # All dicts without a network have the same cluster id.
         if theirs.cluster_id != ours.cluster_id or (ours.address is None and theirs.node_id != ours.node_id):
             raise ValueError(f"fence={brief(fence)}: this lock belongs to another dict")

@@ -41,12 +41,12 @@ class Waker:
 
     def __init__(self) -> None:
         self.sleeping = self.woken = False
-        self._ends: tuple[PipeEnd, PipeEnd] | None = pipe()
+        self._ends: tuple[PipeEnd, PipeEnd] | None = None
 
     def listen(self, poller: Poller) -> None:
-        """Register the pipe with the poller."""
-        if self._ends is not None:
-            poller.subscribe(self._ends[0].number, self._on_readable, POLL_EVENT_TYPE.READ)
+        """Open the pipe, and register it with the poller."""
+        self._ends = pipe()
+        poller.subscribe(self._ends[0].number, self._on_readable, POLL_EVENT_TYPE.READ)
 
     def _on_readable(self, descriptor: int, events: int) -> None:
         self.woken = True
@@ -100,20 +100,12 @@ class CopyThread(OwnThread):
         """How often the thread has gone round its loop. It does so at least once a second, unless it is stuck."""
         self.sample: Callable[[], Sample | None] = lambda: None
         """Lets the watchdog look at the thread."""
-        waker.listen(copy.consensus.poller)
 
     @override
     def start(self) -> None:
-        """Start the thread. If this call is interrupted, for instance by Ctrl-C, the thread may already be running, so
-        `stop` must still be called.
-
-        If no thread can be started, this stops the node and raises `RuntimeError`.
-        """
-        try:
-            super().start()
-        except RuntimeError:
-            self.end_unstarted()
-            raise
+        """Start the thread. If this fails or is interrupted, and the thread has not `begun`, call `end_unstarted`."""
+        self._waker.listen(self._copy.consensus.poller)
+        super().start()
 
     def end_unstarted(self) -> None:
         """Stop a node whose thread was never started."""

@@ -23,7 +23,7 @@ from typing_extensions import override
 from replidict.errors import ReplidictError, StorageError, raise_copy
 from replidict.node.raft_node import RaftNode
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.threads import OWN_THREADS, Latch, OwnThread, clock
+from replidict.runtime.threads import HelperThread, clock
 from replidict.storage import schema, snapshot
 from replidict.storage.backup import Backup, not_made
 from replidict.storage.directory import FAILURES, is_damage, new_file, remove, sync, sync_name, used_bytes
@@ -246,15 +246,14 @@ UNFINISHED = "unfinished"
 _NAME = re.compile(r"(\d{12,})-\d{8}T\d{6}Z\.db")
 
 
-class Automatic(OwnThread):
+class Automatic(HelperThread):
     """The thread that makes a node's snapshots."""
 
     def __init__(self, backups: Backups, directory: Path, retain: int) -> None:
         """`directory` is the node's directory. If a process was killed while it was making a snapshot, this removes the
         unfinished file."""
-        super().__init__(self._make_due, f"{OWN_THREADS}snapshots")
+        super().__init__(self._make_due, "snapshots")
         self._backups, self._directory, self._retain = backups, directory / DIRECTORY, retain
-        self._stopping = Latch()
         self._not_before = -inf
         self._complained = False
         remove(self._directory / UNFINISHED)
@@ -264,10 +263,6 @@ class Automatic(OwnThread):
         """Start the thread, unless the node is configured to keep no snapshots."""
         if self._retain:
             super().start()
-
-    def stop(self) -> None:
-        """Don't begin any more snapshots."""
-        self._stopping.set()
 
     def _make_due(self) -> None:
         while not self._stopping.wait(POLL_INTERVAL * (1 + random.random())):

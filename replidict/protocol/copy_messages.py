@@ -1,6 +1,6 @@
-"""The messages between a process that keeps a copy of the dict and its host, the process that runs the node.
+"""The messages between a process that keeps a copy of the dict and the process that runs its node.
 
-An *attached* process is on the same machine as the host. A *connected* process reaches it over the network.
+An *attached* process is on the same machine as the node. A *connected* process reaches it over the network.
 
 Rules:
 
@@ -148,14 +148,13 @@ class Report(_AttachMessage, frozen=True, tag=7):
 
 
 class Leave(_AttachMessage, frozen=True, tag=8):
-    """The process has closed its dict. The host then closes the connection: immediately if other processes use the
+    """The process has closed its dict. The node then closes the connection: immediately if other processes use the
     node, otherwise after it has released the node's directory. The process waits until the connection is closed."""
 
 
 class GiveWay(_AttachMessage, frozen=True, tag=9):
-    """Sent by `replidict serve`, which wants to run the node itself. If the host is a node process, it closes the node,
-    and sends the file descriptors that hold the directory's lock. If the host is another `replidict serve`, it answers
-    `AttachRefused`."""
+    """Sent by `replidict serve`, which wants to run the node itself. A node process closes the node, and sends the file
+    descriptors that hold the directory's lock. Another `replidict serve` answers `AttachRefused`."""
 
 
 class OfferCodec(_AttachMessage, frozen=True, tag=10):
@@ -229,7 +228,7 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     alone: bool = False
     """Whether the node founded its cluster alone, and no other node has ever been a member."""
     security: SecuritySettings | None = None
-    """The security settings with which the node runs. None if the host's release is older than 0.4.0."""
+    """The security settings with which the node runs. None if the node's release is older than 0.4.0."""
     wants_codec: bool = False
     """Whether a program with a custom codec should send `OfferCodec`."""
     wants_discover: bool = False

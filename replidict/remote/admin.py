@@ -1,13 +1,12 @@
-"""Lets a process change the members, by sending requests to the process that runs the node
-(the host).
+"""Lets a process change the members, by sending requests to the process that runs the node.
 
 Rules:
 
-1. If there is no host, a request waits for one until its timeout expires. If the connection is lost, only `members`
+1. If there is no node, a request waits for one until its timeout expires. If the connection is lost, only `members`
    retries its request.
 2. If the connection is lost before a membership change is answered, `OutcomeUnknown` is raised.
-3. No call blocks forever on a host that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
-   provided that the host keeps sending its status. A healthy host sends it once a second.
+3. No call blocks forever on a node that hangs or was suspended (`SIGSTOP`). A backup may take as long as it needs,
+   provided that the node keeps sending its status. A healthy node sends it once a second.
 """
 
 from __future__ import annotations
@@ -38,12 +37,12 @@ class RemoteAdmin:
         self.copy, self._timeout = copy, timeout
 
     def hand_over(self, to: str | None, seconds: float) -> None:
-        """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the host
+        """Transfer leadership to the voter `to`, or to any voter if `to` is None. Raises `OutcomeUnknown` if the node
         doesn't answer."""
         self.change(TransferTo(to), seconds)
 
     def change(self, change: Change, seconds: float) -> None:
-        """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the host doesn't
+        """Change the members, and wait until the change is committed. Raises `OutcomeUnknown` if the node doesn't
         answer."""
         if self._ask(lambda number: msg.ChangeMembers(number, change, seconds), seconds) is None:
             raise OutcomeUnknown(
@@ -60,10 +59,10 @@ class RemoteAdmin:
         return tuple(reply.members)
 
     def _ask(self, make: Callable[[int], msg.Request], seconds: float, *, lasting: bool = False) -> msg.Reply | None:
-        """Send the host a request, and return its answer. Returns None if the host has exited or does not answer in
+        """Send the node a request, and return its answer. Returns None if the node has exited or does not answer in
         time.
 
-        If `lasting` is set, wait as long as the host keeps sending its status (rule 3).
+        If `lasting` is set, wait as long as the node keeps sending its status (rule 3).
         """
         copy, deadline = self.copy, clock() + seconds
         if copy.failure is not None:

@@ -12,7 +12,6 @@ from pysyncobj.poller import Poller, createPoller
 from typing_extensions import override
 
 from replidict.client import Client, UnreachableError
-from replidict.copy.runner import RegularWork
 from replidict.errors import ReplidictError, raise_copy, waits_for_itself
 from replidict.machine.codec import Codec
 from replidict.options import Options
@@ -21,7 +20,6 @@ from replidict.remote.admin import RemoteAdmin
 from replidict.remote.network_link import RETRY_PAUSE, NetworkLink
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.remote.remote_runner import RemoteRunner
-from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import workers_will_be_forked
 from replidict.runtime.threads import clock, in_node_thread
 from replidict.security import Security, is_same
@@ -110,24 +108,17 @@ class ConnectedRunner(RemoteRunner):
         Raises `SecurityError` if the credentials are wrong, or `ReplidictError` if no node accepts this process within
         `timeout` seconds.
         """
-        self._security = security
         link = partial(
             NetworkLink, addresses=addresses, network=partial(_network, security), clock=clock, rng=random.Random()
         )
         super().__init__(",".join(addresses), codec, options, timeout, link)
+        self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)
         try:
             if not workers_will_be_forked():
                 self._await_copy()
         except BaseException:
             self.close()
             raise
-
-    @override
-    def _begin(self) -> None:
-        super()._begin()
-        self.cluster = self.backups = ConnectedAdmin(self.copy, self._timeout, self._security)
-        # After a failover, the copy's thread may be busy loading the state just when a lease runs out.
-        self._helpers.append(RegularWork("leases", self.copy.leases.end_overdue, watchdog.INTERVAL))
 
     def _await_copy(self) -> None:
         """A large dict may take longer than the timeout, so this keeps waiting while the state is arriving."""

@@ -1,4 +1,4 @@
-"""The link between a copy of the dict and its host, the process that runs the node.
+"""The link between a copy of the dict and the process that runs its node.
 
 A link has the same interface as the Raft engine (`Consensus`), so the other parts of a copy work with either of them.
 
@@ -23,6 +23,7 @@ from pysyncobj.poller import Poller
 from replidict.copy.leases import HeldLeases
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.state_machine import StateMachine
+from replidict.options import NO_NETWORK
 from replidict.protocol import copy_messages as msg
 from replidict.runtime.threads import Latch
 from replidict.runtime.watchdog import Stuck
@@ -58,7 +59,7 @@ class LinkedCopy(Protocol):
 
 
 class NodeLink(ABC):
-    """A process's link to its host. Only the thread that runs this process's copy may change it."""
+    """A process's link to its node. Only the thread that runs this process's copy may change it."""
 
     lease_until = -inf
     is_leader = False
@@ -68,9 +69,11 @@ class NodeLink(ABC):
         self, machine: StateMachine, poller: Poller, address: str, clock: Callable[[], float], rng: random.Random
     ) -> None:
         self.poller, self.address, self.clock, self.rng = poller, address, clock, rng
+        self.cluster_id = self.node_id = ""
+        """The ids of the node's cluster and of the node, if they are known before its first status report."""
         self.connection: FrameConnection | None = None
         self.accepted = False
-        """Whether the host has accepted this process on this connection."""
+        """Whether the node has accepted this process on this connection."""
         self.last_status: msg.NodeStatus | None = None
         """The most recent status report from the node, perhaps received on an earlier connection."""
         self.reported = Latch()
@@ -144,8 +147,8 @@ class NodeLink(ABC):
     def request(
         self, make: Callable[[int], msg.Request | msg.AskIndex], answer: Callable[[msg.Reply | None], None]
     ) -> bool:
-        """Send a request to the host. `make` creates the message from the request's number. `answer` is called with the
-        host's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
+        """Send a request to the node. `make` creates the message from the request's number. `answer` is called with the
+        node's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
         connection."""
         self._number += 1
         if not self.post(make(self._number)):
@@ -154,20 +157,20 @@ class NodeLink(ABC):
         return True
 
     def post(self, message: msg.FromAttached | msg.FromConnected) -> bool:
-        """Send a message to the host. Returns False if there is no connection."""
+        """Send a message to the node. Returns False if there is no connection."""
         if self.connection is None or not self.accepted or self.connection.dead:
             return False
         self.connection.send(msg.encode(message))
         return True
 
     def _introduce(self, connection: FrameConnection, hello: msg.Attach | msg.Connect) -> None:
-        """Use this new connection, and introduce this process to the host."""
+        """Use this new connection, and introduce this process to the node."""
         self.connection, self.accepted = connection, False
         self._connections += 1
         connection.send(msg.encode(hello))
 
     def leave(self) -> None:
-        """Disconnect from the host. Called when this copy stops."""
+        """Disconnect from the node. Called when this copy stops."""
         self.reported.set()
         self.lost()
 
@@ -185,6 +188,29 @@ class NodeLink(ABC):
         """Store a status report from the node."""
         self.last_status, self._route = message, message.route
         self.reported.set()
+
+    @property
+    def known_status(self) -> Status:
+        """The node's last report. Until the first one arrives, this is the status of an empty node without a leader."""
+        if self.last_status is not None:
+            return self.last_status.status
+        return Status(
+            address=None if self.address == NO_NETWORK else self.address,
+            node_id=self.node_id,
+            cluster_id=self.cluster_id,
+            role="follower",
+            is_leader=False,
+            leader=None,
+            term=0,
+            commit_index=0,
+            applied_index=0,
+            revision=0,
+            keys=0,
+            peers=(),
+            connected=(),
+            log_entries=0,
+            log_bytes=0,
+        )
 
     def on_reply(self, message: msg.Reply) -> None:
         """Pass the answer to a request on to its caller."""
@@ -234,7 +260,7 @@ def decoded(decode: Callable[[bytearray], Decoded], body: bytearray) -> Decoded:
 
 
 class ReportedCluster:
-    """The cluster's feature level and its clock, as the host's node reports them."""
+    """The cluster's feature level and its clock, as the node reports them."""
 
     def __init__(self, machine: StateMachine, link: NodeLink) -> None:
         self._machine, self._link = machine, link

@@ -51,25 +51,29 @@ class LocalLink(NodeLink):
         options: Options,
         seek: Callable[[], socket.socket | None],
         learn: Callable[[msg.Attached], None],
-        address: str = "an attached process",
     ) -> None:
         """`seek` returns a socket that is connected to a node, or None if no process runs the node at the moment. If
         `seek` raises an exception, the copy stops. `learn` is called with the `Attached` message of each node that
         accepts this process."""
-        super().__init__(machine, createPoller("auto"), address, clock, random.Random())
+        super().__init__(machine, createPoller("auto"), "an attached process", clock, random.Random())
         self._options, self._seek, self._learn = options, seek, learn
-        self.cluster_id = self.node_id = ""
         self.refusal: str | None = None
-        """Why the host has temporarily refused this process, or None if it has not."""
+        """Why the node has temporarily refused this process, or None if it has not."""
         self.left: socket.socket | None = None
-        """The connection's socket, kept after `leave`. Closing a dict waits for the host to close its end of this
-        socket. If no other process uses the dict, the host releases the directory first."""
+        """The connection's socket, kept after `leave`. Closing a dict waits for the node to close its end of this
+        socket. If no other process uses the dict, the node releases the directory first."""
         self._seek_at = self._failed_at = -inf
         self._silence, self._stepped_at = 0.0, clock()  # for how long this copy has run without a message
 
     @override
     def for_child(self) -> LocalLink:
-        return LocalLink(self._machine, options=self._options, seek=self._seek, learn=self._learn, address=self.address)
+        link = LocalLink(self._machine, options=self._options, seek=self._seek, learn=self._learn)
+        link.cluster_id, link.node_id, link.address = self.cluster_id, self.node_id, self.address
+        return link
+
+    def identify(self, attached: msg.Attached) -> None:
+        """Remember which node has accepted this process."""
+        self.cluster_id, self.node_id, self.address = attached.cluster_id, attached.node_id, attached.address
 
     @property
     @override
@@ -158,10 +162,10 @@ class LocalLink(NodeLink):
         match message:
             case msg.Logged(name, level, text):
                 Logger(name).log(level, "%s", text)
-            case msg.Attached(cluster_id, node_id, address):
+            case msg.Attached():
                 self._learn(message)
-                self.cluster_id, self.node_id, self.address, self.accepted = cluster_id, node_id, address, True
-                self.refusal = None
+                self.identify(message)
+                self.accepted, self.refusal = True, None
                 self.copy.on_accepted()
             case msg.AttachRefused(why, try_again):
                 if self.accepted:  # the node has failed

@@ -1,4 +1,4 @@
-"""The copy of the dict in an attached or connected process: it applies the log entries that the host's node sends.
+"""The copy of the dict in an attached or connected process: it applies the log entries that the node sends.
 
 Rules:
 
@@ -25,14 +25,13 @@ from typing_extensions import override
 
 from replidict.copy.dict_copy import OF_PARENT, DictCopy
 from replidict.copy.locks import holder_at
-from replidict.errors import ReplidictError, raise_copy, waits_for_itself
+from replidict.errors import ReplidictError
 from replidict.machine.codec import Codec
 from replidict.machine.outcomes import Session
 from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink, ReportedCluster
-from replidict.runtime.threads import in_node_thread
 from replidict.status import Status
 from replidict.transport.framing import WireError
 
@@ -87,20 +86,6 @@ class RemoteCopy(DictCopy):
         """Whether the node is in the middle of sending the whole state."""
         return self._state is not None
 
-    def await_report(self) -> None:
-        """Wait until the node has reported its status, for at most `timeout` seconds.
-
-        Raises `ReplidictError` if no report arrives in time. If this copy has stopped, raises the error that stopped
-        it.
-        """
-        if in_node_thread():
-            raise waits_for_itself(ReplidictError, "the node has not reported its status yet")
-        self._wake()
-        if not self.link.reported.wait(self.timeout):
-            raise self.copy_timeout(self.timeout)
-        if self.failure is not None:
-            raise_copy(self.failure)
-
     @property
     @override
     def needed(self) -> str:
@@ -110,9 +95,7 @@ class RemoteCopy(DictCopy):
 
     @override
     def status(self) -> Status:
-        last_status, machine = self.link.last_status, self.machine
-        if last_status is None:
-            raise ReplidictError("this process has not reached its node yet")
+        reported, machine = self.link.known_status, self.machine
         changed: dict[str, Any] = {"gil_wait": self.gil.wait}
         if not self.link.accepted or self.failure is not None:
             changed |= {"is_leader": False, "leader": None, "connected": ()}
@@ -120,7 +103,7 @@ class RemoteCopy(DictCopy):
             changed["role"] = "stopped"
         if self.is_readable:
             changed |= {
-                "commit_index": max(last_status.status.commit_index, machine.applied_index),
+                "commit_index": max(reported.commit_index, machine.applied_index),
                 "applied_index": machine.applied_index,
                 "revision": machine.shown_revision,
                 "keys": len(machine.items),
@@ -131,7 +114,7 @@ class RemoteCopy(DictCopy):
                 "waiting": machine.coordination.locks.waiters,
                 "expired": machine.coordination.expired,
             }
-        return self._with_faults(self.link.own_status(replace(last_status.status, **changed)))
+        return self._with_faults(self.link.own_status(replace(reported, **changed)))
 
     # -- the copy's thread --------------------------------------------------------------------------------------------
 
@@ -199,7 +182,7 @@ class RemoteCopy(DictCopy):
                 self.link.on_reply(message)
 
     def _apply(self, first: int, commands: list[bytes]) -> None:
-        """Apply entries that the host has sent (rule 1)."""
+        """Apply entries that the node has sent (rule 1)."""
         machine = self.machine
         if first != machine.applied_index + 1 or not self.is_readable:
             raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
@@ -224,7 +207,7 @@ class RemoteCopy(DictCopy):
         )
         machine.load(loaded)
         self.on_snapshot_installed()
-        self._report()  # the host keeps all log entries after this state until it gets this report
+        self._report()  # the node keeps all log entries after this state until it gets this report
         if not self.is_readable:
             self.show_copy()
         self._state, self._rows = None, []  # last, so that a caller who waits for the copy sees no gap

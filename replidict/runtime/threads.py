@@ -193,11 +193,13 @@ def in_node_thread() -> bool:
 def node_thread() -> Iterator[None]:
     """A context manager that marks the calling thread as one that runs a node."""
     ident = get_ident()
+    is_nested = ident in _stepping  # a finalizer in one node's thread may end another, which was never started
     _stepping.add(ident)
     try:
         yield
     finally:
-        _stepping.discard(ident)
+        if not is_nested:
+            _stepping.discard(ident)
 
 
 def start_program_thread(run: Callable[[], None], name: str, *, daemon: bool) -> None:
@@ -293,6 +295,30 @@ class OwnThread:
             return False
         await_exit(self._thread)
         return True
+
+
+class HelperThread(OwnThread):
+    """A thread that works beside a node until it is told to stop. It pauses by waiting for `_stopping`."""
+
+    def __init__(self, target: Callable[[], object], name: str) -> None:
+        super().__init__(target, f"{OWN_THREADS}{name}")
+        self._stopping = Latch()
+
+    def stop(self) -> None:
+        """Tell the thread to exit, without waiting for it."""
+        self._stopping.set()
+
+
+class RegularWork(HelperThread):
+    """A thread that calls a function every `seconds`."""
+
+    def __init__(self, name: str, function: Callable[[], object], seconds: float) -> None:
+        super().__init__(self._repeat, name)
+        self._function, self._seconds = function, seconds
+
+    def _repeat(self) -> None:
+        while not self._stopping.wait(self._seconds):
+            self._function()
 
 
 def await_exit(thread: threading.Thread) -> None:

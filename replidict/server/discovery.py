@@ -29,7 +29,7 @@ from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
 from replidict.runtime.logging_thread import Logger, LogThrottle
-from replidict.runtime.threads import OWN_THREADS, CallInThread, Latch, OwnThread, clock
+from replidict.runtime.threads import OWN_THREADS, CallInThread, HelperThread, clock
 from replidict.security import Security
 from replidict.server.discover_source import Source, resolve
 from replidict.server.joining import Joiner
@@ -56,24 +56,19 @@ class _OtherCluster(NamedTuple):
     stays: bool
 
 
-class Discovery(OwnThread):
+class Discovery(HelperThread):
     """The thread that asks the addresses of `discover=` for as long as the node runs."""
 
     def __init__(self, node: RaftNode, security: Security, source: Source, voter: bool, voter_count: int) -> None:
-        super().__init__(self._repeat, f"{OWN_THREADS}discovery")
+        super().__init__(self._repeat, "discovery")
         self._node, self._security, self._source = node, security, source
         self._voter, self._voter_count = voter, voter_count
         self._address = node.engine.address
         self._timeout = Timeouts.of(node.engine.state.options).handshake
-        self._stopping = Latch()
         self._lookup: CallInThread[tuple[list[str], str]] | None = None
         self._log_throttle = LogThrottle(self._address)
         self._logged, self._logged_at = (0, ""), 0.0
         self._found_since: dict[str, float] = {}  # since when each other cluster has been found in every round
-
-    def stop(self) -> None:
-        """Tell the thread to exit."""
-        self._stopping.set()
 
     def _repeat(self) -> None:
         began, (pause, longest) = clock(), BACKOFF

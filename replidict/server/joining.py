@@ -11,7 +11,7 @@ from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, SecurityError
 from replidict.protocol import client_messages as msg
 from replidict.runtime.logging_thread import Logger
-from replidict.runtime.threads import OWN_THREADS, Latch, OwnThread, clock
+from replidict.runtime.threads import HelperThread, clock
 from replidict.security import Security, is_same
 from replidict.storage import schema
 from replidict.storage.directory import InitialState
@@ -122,7 +122,7 @@ BACKOFF = 0.5, 10.0  # the initial and the maximum pause between attempts, in se
 WARN_EVERY = 600.0  # how often the warning is repeated for as long as it is true, in seconds
 
 
-class JoinCheck(OwnThread):
+class JoinCheck(HelperThread):
     """Warns if the node that `join=` names turns out to belong to another cluster than this node.
 
     A node with data ignores `join=`, and refuses to open if the named node is in another cluster. If the named node is
@@ -132,13 +132,8 @@ class JoinCheck(OwnThread):
 
     def __init__(self, joiner: Joiner, path: Path, cluster_ids: Container[str]) -> None:
         """`cluster_ids` are as in `Joiner.check_joined`."""
-        super().__init__(self._check, f"{OWN_THREADS}join check")
+        super().__init__(self._check, "join check")
         self._joiner, self._path, self._cluster_ids = joiner, path, cluster_ids
-        self._stopping = Latch()
-
-    def stop(self) -> None:
-        """Stop checking."""
-        self._stopping.set()
 
     def _check(self) -> None:
         joiner = self._joiner

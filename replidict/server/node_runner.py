@@ -1,23 +1,27 @@
-"""Opens and closes a node, runs its `on_stop` callbacks, and reloads its certificates when they are replaced."""
+"""Opens and closes a node with its directory, address and threads, and releases them in a forked child.
+
+Rules:
+
+1. If a node can't be opened, no lock, socket or thread is left behind.
+2. A forked child closes the descriptors that it inherited and never uses the database. It must not even open the file
+   again: SQLite would rely on locks that only the parent holds, and could overwrite the parent's later writes.
+"""
 
 from __future__ import annotations
 
-import atexit
 import os
 import random
 import uuid
-import weakref
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from pysyncobj.node import Node as NodeName
+from typing_extensions import override
 
 from replidict.client import Client
 from replidict.copy.dict_copy import STUCK_POLL
-from replidict.copy.futures import Futures
-from replidict.copy.loop import CopyThread, Waker
-from replidict.copy.runner import REVOKE_TIMEOUT, RegularWork, StopCallbacks, close_all, warn_unclosed
+from replidict.copy.runner import ThreadRunner, open_runners
 from replidict.errors import ClosedError, ReplidictError, SecurityError, StorageError, removed
 from replidict.machine.codec import Codec
 from replidict.node.admin import ClusterAdmin
@@ -29,10 +33,10 @@ from replidict.protocol.discovery_messages import Promises
 from replidict.raft.engine import Engine, MakeTransport
 from replidict.raft.install_snapshot import tidy
 from replidict.runtime import watchdog
-from replidict.runtime.fork_hooks import at_end_of_child, before_threads, in_forked_child, workers_will_be_forked
-from replidict.runtime.logging_thread import Logger, LogWriter
+from replidict.runtime.fork_hooks import in_forked_child, workers_will_be_forked
+from replidict.runtime.logging_thread import Logger
 from replidict.runtime.operating_system import boot_id
-from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, Workers, clock, in_own_thread
+from replidict.runtime.threads import OWN_THREADS, Call, CallInThread, HelperThread, RegularWork, Workers, clock
 from replidict.security import Security, named_among
 from replidict.server.attached_processes import AttachedProcesses, NodeProcessState
 from replidict.server.connected_processes import ConnectedProcesses
@@ -40,7 +44,7 @@ from replidict.server.discover_source import Source
 from replidict.server.discovery import Discovery
 from replidict.server.joining import CALL_SECONDS, JoinCheck, Joiner
 from replidict.server.request_handler import RequestHandler
-from replidict.server.supersede_notifier import SupersedeNotifier, supersede_notifiers
+from replidict.server.supersede_notifier import supersede_notifiers
 from replidict.status import Status
 from replidict.storage.database import connect
 from replidict.storage.directory import (
@@ -60,12 +64,6 @@ from replidict.transport.handshake import NodeIdentity, new_process_id
 from replidict.transport.sockets import listening
 from replidict.transport.tcp_transport import NoTransport, TcpTransport
 from replidict.transport.timeouts import Timeouts
-
-# -- regular work -----------------------------------------------------------------------------------------------------
-#
-# Periodic tasks that run in separate threads, because they could block the node's thread or must run while it is
-# blocked.
-
 
 logger = Logger(__name__)
 
@@ -93,22 +91,10 @@ def _renew_certificates(address: str, security: Security) -> None:
         logger.error("%s: keeps using its old certificates: %s", address, error)
 
 
-# -- open node --------------------------------------------------------------------------------------------------------
-#
-# Opens and closes a node with its directory, address and threads, and releases them in a forked child.
-#
-# Rules:
-#
-# 1. If a node can't be opened, no lock, socket or thread is left behind.
-# 2. After an error has stopped the node, every call raises that error.
-# 3. An `atexit` function closes nodes that are still open when the interpreter exits. It is registered when this module
-#    is imported, so `atexit` functions that the program registers later run first, and can still use the dict.
-# 4. A forked child closes the descriptors that it inherited and never uses the database. It must not even open the file
-#    again: SQLite would rely on locks that only the parent holds, and could overwrite the parent's later writes.
-
-
-class NodeRunner:
+class NodeRunner(ThreadRunner):
     """A node that this process has opened."""
+
+    exit_order = 1
 
     def __init__(
         self,
@@ -141,17 +127,14 @@ class NodeRunner:
             RemovedError: The node was removed from its cluster.
             ReplidictError: The address can't be used, or joining failed.
         """
-        self._closing = self._handed_over = self._abandoned = self._released = False
+        super().__init__(str(directory.path))
+        self._is_of_parent = False
         self._node_process: NodeProcessState | None = None
-        self.stop_callbacks = StopCallbacks()
-        self._to_start: dict[str, bool] = {}  # empty for now, so that a write in `recover` starts no threads
-        self._helpers: list[Automatic | Discovery | JoinCheck | RegularWork | SupersedeNotifier] = []
+        self._helpers: list[HelperThread] = []
         self._security_settings, options = settings.security, settings.options
         with ExitStack() as cleanup:
             self.directory = directory
             cleanup.callback(directory.close)
-            self._waker = Waker()
-            cleanup.callback(self._waker.close)
             # Without a network or attached processes, nobody needs old log entries.
             log_retain = 0 if security is None and not shared else options.log_retain
             store = self._open_store(settings, join, log_retain, cleanup)
@@ -178,7 +161,6 @@ class NodeRunner:
             self.backups = Backups(self.node, self.directory.path)
             self.security = security
             self.cluster = ClusterAdmin(self.node, security)
-            self.futures = Futures(self.node, f"{OWN_THREADS}futures")
             self._request_handler: RequestHandler | None = None
             self._attached: AttachedProcesses | None = None
             self._connected = ConnectedProcesses(self.node, self.cluster)
@@ -199,53 +181,30 @@ class NodeRunner:
                 if security.tls is not None:
                     renew = partial(_renew_certificates, self.address, security)
                     self._helpers.append(RegularWork("certificates", renew, POLL_INTERVAL))
-            self._log_writer = LogWriter()
             self._path_listener = PathListener(self.path, self.node.engine.poller, self._check_for_newcomer)
             cleanup.pop_all()
-        self._ticker = CopyThread(self.node, self._waker, self._end, self._release_resources, self._check_directory)
         self._stuck_after = watchdog.stuck_after(options)
-        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._ticker.sample(), clock())
-        # Not one of the helpers: it must keep running while the node stops, because that writes to the disk, too.
-        self._watching = RegularWork("watchdog", self._watch, watchdog.INTERVAL)
-        # `_start` pops this item before it starts the threads. If `close` pops it first, they are never started.
-        self._to_start = {"threads": True}
-        _open_hosts.add(self)
-        if not workers_will_be_forked():
-            self._start()
-
-    def _wake(self) -> None:
-        if self._to_start:
-            self._start()
-        self._waker.wake()
-
-    def _start(self) -> None:
-        """Start the threads, unless they were started before."""
-        if not self._to_start.pop("threads", False):
-            return
-        at_end_of_child(_close_open_hosts)
+        self._watchdog = watchdog.Watchdog(self.address, self._stuck_after, lambda: self._thread.sample(), clock())
+        self._prepare()
         try:
-            before_threads(self.directory.path)
-            self._log_writer.start()
-        except BaseException:
-            self._to_start["threads"] = True
-            self.close()
-            raise
-        try:
-            self._ticker.start()
-            for helper in (*self._helpers, self._watching):
-                helper.start()
+            if not workers_will_be_forked():
+                self._start()
         except BaseException:
             self.close()
             raise
 
+    @override
     def _watch(self) -> None:
-        """Do what the node's thread can't do if it is stuck: end leases that were not renewed, and report it."""
-        self.node.leases.end_overdue()
-        self.node.stuck = self._watchdog.check(self._ticker.turns, clock())
-        if self._released:
+        """Also report a node whose thread is stuck."""
+        if self._is_of_parent:  # with gevent, this thread continues in a forked child
+            return
+        super()._watch()
+        self.node.stuck = self._watchdog.check(self._thread.turns, clock())
+        if self._is_released:
             self.node.stuck = None
 
-    def _check_directory(self) -> None:
+    @override
+    def _periodic_check(self) -> None:
         """Raise `StorageError` if another process uses the directory, or `FilesLostError` when its files are lost."""
         self.directory.lock.check()
         self._path_listener.listen()
@@ -327,55 +286,45 @@ class NodeRunner:
             self.address, self.path, ", ".join(sorted(members.all)),
         )  # fmt: skip
 
+    @override
     def close(self, *, farewell: bool = True) -> None:
-        """Stop the node and release everything. Idempotent. Any thread or signal handler may call this.
+        """If the node is stuck, this logs an error and returns. The node then stops when it can."""
+        if not self._is_of_parent:
+            self.node.engine.handover.decline()
+            super().close(farewell=farewell)
 
-        If `farewell` is False, this process's leases are not revoked. They expire as if the process had been killed.
+    @override
+    def _can_wait(self) -> bool:
+        """A signal handler that has interrupted a backup can't wait either, because the node waits for the backup."""
+        return super()._can_wait() and not self.backups.reads_here()
 
-        Two kinds of callers can't wait until the node has stopped: finalizers that run in a thread of this package, and
-        signal handlers that have interrupted a backup. For them, this returns at once, and the node stops later.
-        If the node is stuck, this logs an error and returns; the node stops when it can.
-        """
-        if self._abandoned:
-            return
-        self._closing = True
-        self.node.engine.handover.decline()
-        if self._to_start.pop("threads", False):
-            self._ticker.end_unstarted()
-        can_wait = not in_own_thread() and not self.backups.reads_here()
-        self._handed_over = self._handed_over or not can_wait
-        if can_wait and farewell:
-            self.futures.await_answers()
-            seconds = REVOKE_TIMEOUT if self.node.engine.state.leader is not None else 0.0
-            self.node.leases.end_all(seconds)
-            if self._attached is not None:
-                self._attached.await_ended_leases(seconds)
-        self._ticker.stop()
-        if not can_wait:
-            return
-        while not self._ticker.join(STUCK_POLL):
+    @override
+    def _revoke(self, seconds: float) -> None:
+        super()._revoke(seconds)
+        if self._attached is not None:
+            self._attached.await_ended_leases(seconds)
+
+    @override
+    def _await_stop(self) -> bool:
+        while not self._thread.join(STUCK_POLL):
             if (stuck := self.node.stuck) is not None:
                 self._leave_behind(stuck)
-                return
+                return False
+        return True
+
+    @override
+    def _after_stop(self, has_stopped: bool) -> None:
+        if not has_stopped:
+            return
         # A snapshot may be waiting for the disk. It only writes a file of its own, so it can be left behind.
         self._automatic.join(self._stuck_after)
-        for part in (
-            *self._helpers,
-            self._watching,
-            self.futures,
-            self._request_handler,
-            self._attached,
-            self._connected,
-        ):
+        for part in (*self._helpers, self._request_handler, self._attached, self._connected):
             if part is not None and part is not self._automatic:
                 part.join()
-        self._log_writer.finish()
-        self._log_writer.join()
-        _open_hosts.discard(self)
 
     def _leave_behind(self, stuck: watchdog.Stuck) -> None:
         """Stop waiting for a node that is stuck, and make further calls fail."""
-        self._handed_over = True
+        self._close_later()
         if self.node.failure is None:
             closed = ClosedError("this ReplicatedDict is closed")
             self.node.proposals.refuse(closed)
@@ -385,16 +334,6 @@ class NodeRunner:
             "acknowledged is on disk. %s stays locked until the node runs again, or this process ends",
             self.address, stuck.on, stuck.seconds, self.path,
         )  # fmt: skip
-
-    def close_unreferenced(self) -> None:
-        """Close the node if the program has not done so. Called when its dict is no longer referenced, and when the
-        interpreter exits."""
-        if self._closing or self._abandoned:
-            return
-        try:
-            warn_unclosed(self.path)
-        finally:
-            self.close()
 
     def share(self, node_process: NodeProcessState | None = None) -> None:
         """Let other processes of the same user on this machine attach. `node_process` is given only in a process
@@ -414,36 +353,29 @@ class NodeRunner:
         """Return the node's status, including the attached processes."""
         return self.node.status() if self._attached is None else self._attached.status()
 
-    def _end(self, error: ReplidictError) -> None:
+    @override
+    def _ending(self, error: ReplidictError) -> None:
         self.node.fail_calls(error)
         if self._attached is not None:
             self._attached.close(error)
         self._connected.close(error)
-        for helper in self._helpers:
-            helper.stop()
+        super()._ending(error)
         if self._request_handler is not None:
             self._request_handler.close()
         self.backups.end(error)
 
-    def _release_resources(self) -> None:
-        """Release the directory and everything else that the node used. Called when the node's thread exits."""
-        self._released, self.node.stuck = True, None
-        self._watching.stop()
+    @override
+    def _release(self) -> None:
+        self.node.stuck = None
         self._path_listener.close()
-        self.futures.finish()
-        self._waker.close()
         _files.discard(self.directory.file)
         self.directory.close()
-        if self._handed_over:
-            self._log_writer.finish()  # `close` returned early, and may not have done this
-        if self.node.failure is not None:
-            self.stop_callbacks.tell(self.node.failure)
 
-    def release_in_child(self) -> None:
-        """Release what a forked child has inherited. The child has only one thread, so this must not wait for other
-        threads."""
-        self._abandoned = True
-        self._to_start.clear()
+    @override
+    def after_fork(self) -> None:
+        """Release what the child has inherited (rule 2)."""
+        super().after_fork()
+        self._is_of_parent = self._closing = True
         self.node.abandon(
             ClosedError(
                 "this ReplicatedDict belongs to the parent process: open it with share=True there, and the children "
@@ -451,7 +383,6 @@ class NodeRunner:
             )
         )
         _of_parents.append(self.node)
-        self._waker.abandon()
 
 
 def another_address(path: Path, owner: str, address: str, alone: bool) -> ValueError:
@@ -485,7 +416,8 @@ def locked(path: str | os.PathLike[str]) -> Directory:
     try:
         return Directory(path)
     except InUseError:
-        ending = [runner for runner in list(_open_hosts) if runner._handed_over and runner.path == absolute(path)]
+        nodes = [runner for runner in open_runners() if isinstance(runner, NodeRunner)]
+        ending = [runner for runner in nodes if runner.closes_later and runner.path == absolute(path)]
         if not ending:
             raise
     for runner in ending:
@@ -493,7 +425,6 @@ def locked(path: str | os.PathLike[str]) -> Directory:
     return Directory(path)
 
 
-_open_hosts: weakref.WeakSet[NodeRunner] = weakref.WeakSet()
 _of_parents: list[RaftNode] = []  # kept forever: a forked child must not even close its parent's SQLite connection
 
 
@@ -516,16 +447,9 @@ def _after_fork_in_child() -> None:
     _files_of_parents.update(map(_inode, _files))
     _files_of_parents.discard(None)
     _files.clear()
-    for runner in list(_open_hosts):
-        runner.release_in_child()
-    _open_hosts.clear()
 
 
 in_forked_child(_after_fork_in_child)
-
-
-_close_open_hosts = partial(close_all, _open_hosts)
-atexit.register(_close_open_hosts)
 
 
 def _network(store: Store, settings: NodeSettings, security: Security, cleanup: ExitStack) -> MakeTransport:

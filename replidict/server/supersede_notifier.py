@@ -26,7 +26,7 @@ from replidict.node.raft_node import RaftNode
 from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
-from replidict.runtime.threads import OWN_THREADS, Latch, OwnThread
+from replidict.runtime.threads import HelperThread
 from replidict.security import Security
 from replidict.storage import schema
 from replidict.transport.timeouts import Timeouts
@@ -38,21 +38,16 @@ LINES = 5  # the maximum number of log lines per minute, for each address and lo
 TEXT_MAX = 1000  # the maximum length of a member's error message in the log, in characters
 
 
-class SupersedeNotifier(OwnThread):
+class SupersedeNotifier(HelperThread):
     """The thread that looks for a member of an old cluster at one address."""
 
     def __init__(self, node: RaftNode, security: Security, address: str, old: dict[str, schema.Recovered]) -> None:
         """`old` maps the id of each old cluster to the record of its recovery."""
-        super().__init__(self._watch, f"{OWN_THREADS}supersede notifier {address}")
+        super().__init__(self._watch, f"supersede notifier {address}")
         self._node, self._security, self._address, self._old = node, security, address, old
-        self._stopping = Latch()
         self._timeouts = Timeouts.of(node.engine.state.options)
         self._last_logged = ""  # the last line logged
         self._log_throttle = LogThrottle(node.engine.address)
-
-    def stop(self) -> None:
-        """Stop making requests."""
-        self._stopping.set()
 
     def _watch(self) -> None:
         address = self._address

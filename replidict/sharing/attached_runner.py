@@ -5,11 +5,11 @@ One program's side of a dict that several processes on the same machine share.
 Rules:
 
 1. The node has its own process. Each program has its own copy of the dict and attaches to the node process, which
-   the first program starts (see `node_process`). If the node process dies, one of the programs starts a new one, and
+   the first program starts (see `launcher`). If the node process dies, one of the programs starts a new one, and
    locks, leases and watches continue.
 2. Opening a dict only connects to the node process. The copy and the thread are created on first use, so a program
    can open a dict, fork, and use the dict in the children.
-   The exceptions are the threads that run the program's codec and `discover=` function for the node (see `relay`).
+   The exceptions are the threads that run the program's codec and `discover=` function for the node (see `offers`).
 3. A forked child makes its own connection and copy. Locks and leases stay with the parent.
 """
 
@@ -72,7 +72,7 @@ class AttachedAdmin(RemoteAdmin):
     """Also makes backups, which the node writes to the disk that it shares with this process."""
 
     def make(self, path: str | os.PathLike[str]) -> Backup:
-        """Have the host write a backup to this path."""
+        """Have the node write a backup to this path."""
         target = os.fspath(expand_home(path).absolute())
         reply = self._ask(lambda number: msg.MakeBackup(number, target), self._timeout, lasting=True)
         if reply is None or reply.backup is None:
@@ -117,6 +117,7 @@ class AttachedRunner(RemoteRunner):
         self._log_throttle = LogThrottle(str(self.path))
         link = partial(LocalLink, options=options, seek=self._seek, learn=self._learn)
         super().__init__(str(self.path), codec, options, timeout, link)
+        self.cluster = self.backups = AttachedAdmin(self.copy, timeout)
         try:
             self._connect()
         except BaseException:
@@ -124,8 +125,8 @@ class AttachedRunner(RemoteRunner):
             raise
 
     @override
-    def _begin(self) -> None:
-        super()._begin()
+    def _prepare(self) -> None:
+        super()._prepare()
         self._unused: socket.socket | None = None
         """The connection that `_connect` opened. When the copy is first used, it takes over the connection, and this
         attribute becomes None."""
@@ -134,9 +135,13 @@ class AttachedRunner(RemoteRunner):
         self._offers: dict[str, Offer] = {}  # by the name of the argument
         self._start_at = -inf
         self._node_pid: int | None = None
-        self.cluster = self.backups = AttachedAdmin(self.copy, self._timeout)
 
     # -- the connection -----------------------------------------------------------------------------------------------
+
+    @property
+    def _link(self) -> LocalLink:
+        assert isinstance(self.copy.link, LocalLink)
+        return self.copy.link
 
     def _connect(self) -> None:
         deadline = clock() + self._timeout
@@ -215,6 +220,7 @@ class AttachedRunner(RemoteRunner):
                         "programs that share the dict, then start them"
                     )
                     self._log_throttle.log(name, clock(), why)
+        self._link.identify(reply)
         self._learn(reply)
         return None
 
@@ -347,7 +353,7 @@ class AttachedRunner(RemoteRunner):
     # -- closing ------------------------------------------------------------------------------------------------------
 
     @override
-    def _disconnect(self, can_wait: bool) -> None:
+    def _after_stop(self, has_stopped: bool) -> None:
         """If no other process uses the dict, the directory is no longer locked when this returns."""
         starting, self._starting = self._starting, None
         if starting is not None:
@@ -356,17 +362,15 @@ class AttachedRunner(RemoteRunner):
             self._in_program.close()
         for offer in list(self._offers.values()):
             offer.stop()
-            if can_wait:
+            if has_stopped:
                 offer.thread.join(LEAVE_WITHIN)
-        if can_wait:
+        if has_stopped:
             self._await_end()
 
     def _await_end(self) -> None:
         """If no other program is attached to the node process, wait until that process has released the directory."""
         unused, self._unused = self._unused, None
-        link = self.copy.link
-        assert isinstance(link, LocalLink)
-        left, link.left = link.left, None
+        left, self._link.left = self._link.left, None
         for sock in (unused, left):
             if sock is not None:
                 with suppress(OSError):

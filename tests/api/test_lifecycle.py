@@ -328,7 +328,7 @@ def test_forgotten_collected_by_its_own_thread(tmp_path: Path, caplog: pytest.Lo
     """If a dict is garbage-collected in its own node's thread, it is closed properly, and nothing hangs."""
     d = ReplicatedDict[Any, Any](tmp_path / "d")
     d["a"] = 1
-    node, thread = copy_of(d), runner_of(d)._ticker
+    node, thread = copy_of(d), runner_of(d)._thread
     cycle: list[Any] = [d]
     cycle.append(cycle)
     gc.disable()

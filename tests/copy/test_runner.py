@@ -1,0 +1,53 @@
+"""The life cycle of a copy is the same in a member, in an attached process and in a connected one."""
+
+import os
+import signal
+import sys
+
+import pytest
+
+from replidict import ClosedError, LeaseLost, ReplicatedDict
+from tests.support.clusters import alone, standing_still, wait_until
+from tests.support.internals import runner_of
+
+KINDS = pytest.mark.parametrize("kind", ["embedded", "attached", "connected"])
+SHARED = pytest.mark.skipif(sys.platform == "win32", reason="processes can't share a dict")
+
+
+@KINDS
+def test_a_lease_is_reported_lost_while_the_copy_is_held_up(tmp_path, kind):
+    """The copy's thread can't renew the lease, and it can't report that either. Another thread does."""
+    with alone(tmp_path / "d", kind) as d:
+        lease = d.lease(ttl=0.5)
+        with standing_still(d):
+            assert lease.lost.wait(30)
+        with pytest.raises(LeaseLost):
+            d.set("key", "value", lease=lease)
+
+
+@KINDS
+@pytest.mark.parametrize("used", [True, False])
+def test_a_closed_dict_has_a_status(tmp_path, kind, used):
+    """`status()` works on a closed dict, even if it was never used. Everything else raises `ClosedError`."""
+    with alone(tmp_path / "d", kind) as d:
+        if used:
+            d["key"] = "value"
+        d.close()
+        status = d.status()
+        assert (status.role, status.is_leader, status.leader) == ("stopped", False, None)
+        with pytest.raises(ClosedError):
+            d.get("key")
+
+
+@SHARED
+def test_the_status_of_an_unused_dict_does_not_need_its_node(tmp_path):
+    """If the node process hangs before its first report, the status names the node, and shows no leader."""
+    with ReplicatedDict(tmp_path / "d", share=True) as first, ReplicatedDict(tmp_path / "d", share=True) as unused:
+        node_id, pid = first.status().node_id, runner_of(first)._node_pid
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            status = unused.status()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        assert (status.node_id, status.address, status.leader, status.sharing) == (node_id, None, None, "attached")
+        wait_until(lambda: unused.status().leader is not None, "the report has arrived")
