@@ -374,7 +374,7 @@ class Proposals:
     def _disk_full(self) -> str:
         alone = self._consensus.forwarding.alone
         return (
-            f"the disk{' of this copy is' if alone else 's of most members are'} full: this write was not applied. The "
+            f"the disk{' of this node is' if alone else 's of most members are'} full: this write was not applied. The "
             "room that is left is for opening the node, reading and deleting. Delete keys, or make room on the disk, "
             "then write again. Small keys share a page of the file with those that were added just before and after "
             "them, so delete many of those together"

@@ -668,9 +668,9 @@ def operations_of(
     def write(prepared, seconds):
         return (yield prepared, seconds)
 
-    node: Any = SimpleNamespace(engine=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
+    node: Any = SimpleNamespace(consensus=SimpleNamespace(clock=clock), clock=clock, **{"machine": None} | attributes)
     operations = Operations[str, int](node, Keyspace(node, options), ValueCodec(codec, options))
-    waiter = SimpleNamespace(node=node, write=write)
+    waiter = SimpleNamespace(copy=node, write=write)
     names = ("update", "pop", "popitem", "increment", "compare_and_set", "delete_many")
     return SimpleNamespace(**{name: partial(getattr(operations, name), waiter) for name in names})
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from replidict import Options, ReplicatedDict
-from replidict.http import server, streams
+from replidict.http import streams
 from tests.support.clusters import Dict, wait_until
 from tests.support.event_source import EventSource
 from tests.support.http import OPTIONS, clients, request, serving
@@ -115,8 +115,8 @@ def test_the_number_of_streams_is_limited(path: str, port: int, monkeypatch: pyt
 
 def test_only_a_client_that_reads_nothing_is_disconnected(d: Dict, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stream that its client does not read is closed after a while. One that is read stays open."""
-    monkeypatch.setattr(server, "TAKING_SECONDS", 1.5)
-    monkeypatch.setattr(server, "CHECK_SECONDS", 0.1)
+    monkeypatch.setattr("replidict.http.connection.TAKING_SECONDS", 1.5)
+    monkeypatch.setattr("replidict.http.connection.CHECK_SECONDS", 0.1)
     with EventSource(port, "?prefix=k") as reader, EventSource(port, "?prefix=k") as idle:
         assert next(reader._lines) and next(idle._lines)
         number = 0
