@@ -133,20 +133,11 @@ def test_every_option_is_listed() -> None:
     assert [row for row in rows if row not in page] == []
 
 
-def test_contributing_lists_every_module() -> None:
-    """CONTRIBUTING.md says what each module is for, and lists none that doesn't exist."""
-    named: set[str] = set()
-    folder = ""
-    for line in (ROOT / "CONTRIBUTING.md").read_text().partition("## Where things are")[2].splitlines():
-        if heading := re.match(r"\*\*`([a-z/]+)/`\*\*", line):
-            folder = f"{heading[1]}/"
-        elif line.startswith("**"):
-            folder = ""
-        elif row := re.match(r"\| `(\w+)` \| \S", line):
-            named.add(f"{folder}{row[1]}")
-    package = ROOT / "replidict"
-    modules = {str(file.relative_to(package).with_suffix("")) for file in package.rglob("*.py")}
-    assert named == {name for name in modules if not name.endswith("__")}
+def test_the_design_lists_every_folder() -> None:
+    """The table of layers has a row for each folder of the package, and for no other."""
+    layers = (ROOT / "docs" / "design.md").read_text().partition("## Layers")[2].partition("\n## ")[0]
+    folders = {path.parent.name for path in (ROOT / "replidict").glob("*/__init__.py")}
+    assert set(re.findall(r"^\| `(\w+)/` \|", layers, re.MULTILINE)) == folders
 
 
 def test_words_are_explained_once_and_in_order() -> None:
