@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
+import os
 import signal
 import threading
 import time
@@ -24,10 +26,23 @@ settings.register_profile("seeded", settings.get_profile("random"), derandomize=
 settings.load_profile("seeded")
 
 
-def pytest_configure() -> None:
+STDERR = pytest.StashKey[int]()
+
+
+def pytest_configure(config: pytest.Config) -> None:
     """Let Ctrl-C raise `KeyboardInterrupt`, because some tests send it. Programs that a shell has started in the
     background ignore it."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    config.stash[STDERR] = os.dup(2)  # output is not being captured now
+    config.add_cleanup(lambda: os.close(config.stash[STDERR]))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Limit the time of a failed test's teardown. pytest lifts the limit at a failure, for the sake of debuggers."""
+    seconds = float(node.config.getini("faulthandler_timeout"))
+    if seconds and isinstance(node, pytest.Item) and not node.config.getoption("usepdb"):
+        faulthandler.dump_traceback_later(seconds, file=node.config.stash[STDERR], exit=True)
 
 
 def pytest_collection_finish() -> None:

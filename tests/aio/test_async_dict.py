@@ -33,7 +33,16 @@ from replidict import (
 )
 from replidict.aio import AsyncDict
 from tests.support.aio import Async, in_a_loop, until
-from tests.support.clusters import Dict, alone, cluster, free_addresses, node_of, open_member, wait_until
+from tests.support.clusters import (
+    Dict,
+    alone,
+    cluster,
+    free_addresses,
+    node_of,
+    open_member,
+    standing_still,
+    wait_until,
+)
 from tests.support.internals import copy_of
 
 
@@ -187,8 +196,7 @@ async def test_opened_and_closed_without_holding_up_the_loop(tmp_path: Path) -> 
 @in_a_loop
 async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.MonkeyPatch) -> None:
     """An event loop is woken once for all answers of a step of the node, and no thread is started."""
-    node, a = copy_of(d), d.aio
-    gate = threading.Event()
+    a = d.aio
     woken: list[int] = []
 
     await a.set("x", 0)  # opens the session
@@ -202,12 +210,11 @@ async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.Monk
         return wake(*args, **kwargs)
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", counted)
-    node.call(gate.wait)
-    threads = threading.active_count()
-    writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
-    await asyncio.sleep(0)
-    assert threading.active_count() == threads
-    gate.set()
+    with standing_still(d):
+        threads = threading.active_count()
+        writes = [asyncio.ensure_future(a.set(f"k{number}", number)) for number in range(200)]
+        await asyncio.sleep(0)
+        assert threading.active_count() == threads
     assert len(set(await asyncio.gather(*writes))) == 200
     assert woken == [200]
 
@@ -215,13 +222,12 @@ async def test_answers_of_a_step_come_together(d: Dict, monkeypatch: pytest.Monk
 @in_a_loop
 async def test_a_large_value_for_many_callers(d: Dict) -> None:
     """Each node keeps the results of a batch for a while. So one batch never returns a large value to many callers."""
-    d["large"], gate, proposals = bytes(600_000), threading.Event(), copy_of(d).proposals
+    d["large"], proposals = bytes(600_000), copy_of(d).proposals
 
     before = proposals._sequence
-    copy_of(d).call(gate.wait)
-    calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
-    await asyncio.sleep(0)
-    gate.set()
+    with standing_still(d):
+        calls = [asyncio.ensure_future(d.aio.setdefault("large", b"")) for _ in range(10)]
+        await asyncio.sleep(0)
     assert {len(value) for value in await asyncio.gather(*calls)} == {600_000}
     assert proposals._sequence - before >= 10
 
@@ -249,7 +255,6 @@ def test_any_number_of_loops(a: Async) -> None:
 def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
     """If an event loop is closed while calls are in flight, they leave no lock, waiter or watch behind, and other
     callers are not affected."""
-    gate = threading.Event()
 
     async def hold() -> None:
         async with a.lock("x"):
@@ -259,16 +264,15 @@ def test_a_loop_that_is_closed_with_calls_under_way(d: Dict, a: Async) -> None:
         await a.watch(snapshot=True).next()
 
     async def begin() -> list[asyncio.Task[Any]]:
-        copy_of(d).call(gate.wait)
         calls = [hold(), look(), a.set("z", 1), a.barrier(), a.transact(lambda t: t.setdefault("v", 1))]
         tasks = [asyncio.ensure_future(call) for call in calls]
         await asyncio.sleep(0)
         return tasks
 
     loop = asyncio.new_event_loop()
-    tasks = loop.run_until_complete(begin())
-    loop.close()
-    gate.set()
+    with standing_still(d):
+        tasks = loop.run_until_complete(begin())
+        loop.close()
     d["w"] = 1
     copy_of(d).call_and_wait(lambda: None)  # a later step: the node drops the tasks at the end of the one before
     for task in tasks:

@@ -6,7 +6,6 @@ import asyncio
 import gc
 import os
 import sys
-import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,7 +13,7 @@ import pytest
 from replidict import ClosedError, DiskFull, EncodingError, LeaseLost, OutcomeUnknown, ReplicatedDict
 from replidict.api.internals import core_of
 from replidict.machine import commands as cmd
-from tests.support.clusters import QUICK, free_addresses, open_member, wait_until
+from tests.support.clusters import QUICK, free_addresses, open_member, standing_still, wait_until
 from tests.support.internals import copy_of
 
 
@@ -52,14 +51,10 @@ def test_coroutines(d):
             await registration.update(2)
             assert d["a"] == 2
         await (await d.aio.register("b", 1)).close()
-        # Hold the node's thread, or it may answer before the task has had to wait.
-        held, cancelled = threading.Event(), threading.Event()
-        copy_of(d).call(lambda: (held.set(), cancelled.wait(60)))
-        assert held.wait(60)
-        task = asyncio.ensure_future(d.aio.register("c", 1))
-        await asyncio.sleep(0)
-        task.cancel()
-        cancelled.set()
+        with standing_still(d):  # or the node may answer before the task has had to wait
+            task = asyncio.ensure_future(d.aio.register("c", 1))
+            await asyncio.sleep(0)
+            task.cancel()
         await asyncio.wait([task])
         assert task.cancelled()
 

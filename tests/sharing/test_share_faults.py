@@ -159,18 +159,17 @@ def test_values_that_do_not_fit_on_the_disk_together(crowd: list[Dict]) -> None:
 
 def test_a_full_disk_keeps_no_lock(crowd: list[Dict]) -> None:
     """A lock is released although a value in the same batch does not fit."""
-    gate = threading.Event()
     fill(crowd[0])
-    with ExitStack() as stack, ThreadPoolExecutor(10) as threads:
+    with ExitStack() as stack, ThreadPoolExecutor(10) as threads, ExitStack() as held_up:
         locks = [d.lock(f"lock {number}") for number, d in enumerate(crowd)]
         for d, lock in zip(crowd, locks, strict=True):
             lock.acquire()
             stack.enter_context(d.lock(f"held by {lock.name}"))  # keeps alive the lease with which `lock` would end
-            copy_of(d).call(gate.wait)
+            held_up.enter_context(standing_still(d))
         written = [d.submit(number, bytes(900_000)) for number, d in enumerate(crowd)]
         released = [threads.submit(lock.release) for lock in locks]
         wait_until(lambda: all(len(copy_of(d).proposals._queue) == 2 for d in crowd), "both are queued")
-        gate.set()
+        held_up.close()
         assert {type(each.exception()) for each in written} == {type(None), DiskFull}
         assert [each.result() for each in released] == [None] * 10
         assert len(crowd[0].locks()) == 10
