@@ -70,7 +70,7 @@ class Status:
 
     feature_level: int = 1
     """The feature level of the cluster. It limits the available operations to those that every member's release
-    supports. It is 2 once all members run at least 0.2.0, 3 with 0.3.0, and 4 with 0.4.0."""
+    supports. It is 4 with release 0.4.0, and 5 with 0.5.0."""
 
     watchers: int = 0
     """The number of open watches in this process. If this process runs the node, the watches of attached processes are

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
-LEVEL = 4
+LEVEL = 5
 """The highest feature level that this release supports."""
 
-EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}
+EARLIER_LEVELS = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4}
 """The highest feature level of each earlier release."""
 
 
@@ -21,5 +21,10 @@ class Release(NamedTuple):
 
 
 THIS = Release(LEVEL, __version__)
-OLDEST = Release(2, "0.2.0")
-"""The oldest release whose nodes can form a cluster with nodes of this release."""
+OLDEST = Release(4, "0.4.0")
+"""The oldest release whose nodes and programs can work together with those of this release."""
+
+
+def release_of(level: int | None, version: str) -> Release:
+    """Return the release of a program that has introduced itself. Programs before 0.5.0 send no level."""
+    return Release(level or EARLIER_LEVELS.get(version, EARLIER_LEVELS["0.4.0"]), version)

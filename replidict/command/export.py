@@ -19,9 +19,6 @@ from replidict.command.formats.exports import BEGIN, END, line_of
 from replidict.command.literals import hint_at_prefix, utf8
 from replidict.command.options import asking
 from replidict.command.output import is_terminal, progress
-from replidict.machine import commands as cmd
-from replidict.machine.equality import canonical_key
-from replidict.machine.queues import is_numbered
 from replidict.protocol import client_messages as msg
 from replidict.runtime.threads import clock
 
@@ -79,20 +76,11 @@ def export(client: Client, prefix: str) -> None:
     hint_at_prefix(prefix, prefix.rstrip("*") or "no PREFIX")
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.
     out, begin = Output(), json.dumps(BEGIN) + "\n"
-    may_lack_jobs = False
     with progress("Export", hidden=is_terminal(sys.stdout)) as show:
         for part in client.stream(lambda i, t: msg.ExportRequest(i, t, prefix), msg.EntriesAnswer):
             out.write((begin + "".join(map(line_of, part.entries))).encode())
             begin = ""
-            if client.level < cmd.ImportJob.level and not may_lack_jobs:
-                may_lack_jobs = any(is_numbered(canonical_key(entry.key)) for entry in part.entries)
             show(part.done)
         show(1)
     out.write((begin + json.dumps(END) + "\n").encode())
     out.finish()
-    if may_lack_jobs:
-        click.echo(
-            f"Warning: {client.address} runs a release before 0.4.0, so this export lacks the priority, delay and "
-            "attempts of any jobs",
-            err=True,
-        )

@@ -113,7 +113,7 @@ def set_value(
     # Connect only now: a node disconnects idle clients, and reading standard input may take a while.
     with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
-            check_size("value", data, _limits(client).value_bytes)
+            check_size("value", data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer).value_bytes)
 
         def request(id: int, timeout: float) -> msg.Request:
             if ttl is not None:
@@ -137,13 +137,6 @@ def set_value(
             click.echo(f"Hint: the key is {brief(key)}, and its value is empty: write KEY VALUE, without =", err=True)
 
 
-def _limits(client: Client) -> msg.LimitsAnswer:
-    """Return the node's limits or, if it is too old to tell, the highest that a node can have."""
-    if client.level < msg.GetLimitsRequest.since:
-        return msg.LimitsAnswer(0, MiB, 512 * MiB)
-    return client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
-
-
 def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
     """Read a value from standard input, and encode it. Reading stops once the input is too large for the node.
 
@@ -157,7 +150,7 @@ def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
     if len(data) < MiB:
         return encode(from_input(data, literal))
     with connect() as client:
-        limits = _limits(client)
+        limits = client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
     longest = longest_entry(limits) if literal else limits.value_bytes
     data += sys.stdin.buffer.read(max(longest + 1 - len(data), 0))
     if len(data) > longest:

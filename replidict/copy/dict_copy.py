@@ -201,19 +201,12 @@ class DictCopy(ABC):
     def needed(self) -> str:
         """The part of an error message that says what to check if no leader can be reached."""
         status = self.status()
-        missing = [peer for peer in status.peers if peer not in status.connected]
         if status.waiting_for is not None:
             return f"why {status.address} is not a member yet: it is waiting for {status.waiting_for}"
         if status.unreachable_leader is not None:
             return (
                 f"the link between this node, {status.address}, and the leader, {status.unreachable_leader}: it is "
                 "down, although other members reach both"
-            )
-        # Members of releases before 0.4.0 don't report their leader.
-        if status.leader in (None, *missing) and 0 < 2 * len(missing) <= len(status.peers):
-            return (
-                f"the link between this node, {status.address}, and {' and '.join(missing)}: it is down, and that may "
-                "be the leader. Also check that a majority of the peers is running and reachable"
             )
         return "that a majority of the peers is running and reachable"
 

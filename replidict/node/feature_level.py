@@ -3,10 +3,9 @@
 Rules:
 
 1. The leader raises the level with a command, once every other member (including learners) has answered the leader in
-   the current term and runs a release that supports the new level. For level 2, no answers are needed, because every
-   release that can join a cluster supports that level (`version.OLDEST`). In a cluster that has just been founded, it
-   is enough that all founders are connected. The level then rises before the first write, which `custom_codec` needs.
-   A cluster that was founded with `discover` needs no answers for level 4, because no older release can found one.
+   the current term and runs a release that supports the new level. For the level of `version.OLDEST`, no answers are
+   needed, because no older release can take part. In a cluster that has just been founded, it is enough that all
+   founders are connected. The level then rises before the first write, which `custom_codec` needs.
 2. A node's level is set by the log entries that it applies, and never falls. A node proposes only commands that its
    level allows. So in every log, the entry that raised the level comes before any command that needs it.
 3. Once a node's file is marked with a level (see `storage.schema`), the node refuses and disconnects peers whose
@@ -18,7 +17,6 @@ Rules:
 
 from __future__ import annotations
 
-from replidict.autopilot_state import AUTOPILOT_LEVEL
 from replidict.machine import commands as cmd
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
@@ -51,11 +49,6 @@ class FeatureLevel:
         """The cluster's feature level, as of the last log entry that this node has applied."""
         return self._engine.machine.level
 
-    @property
-    def _least(self) -> int:
-        """The level that every member is known to support without being asked (rule 1)."""
-        return OLDEST.level if self._engine.state.members.autopilot is None else AUTOPILOT_LEVEL
-
     def meet(self, address: str, release: Release) -> str | None:
         """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
         accepted."""
@@ -67,7 +60,7 @@ class FeatureLevel:
 
     def too_old(self, address: str, release: Release) -> str | None:
         """Return why a node of this release can't be a member, or None if it can."""
-        required = max(self.current, self._engine.store.format.level, self._least)
+        required = max(self.current, self._engine.store.format.level, OLDEST.level)
         if release.level >= required:
             return None
         return (
@@ -98,7 +91,7 @@ class FeatureLevel:
         if engine.transfer.target is not None:
             return
         peers = engine.peers.values()
-        level = self._least
+        level = OLDEST.level
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
         if all(peer.connected and (just_founded or engine.replication.rounds.answered.get(peer, 0)) for peer in peers):
             level = min([self.release.level, *(_known(peer).level for peer in peers)])
@@ -113,7 +106,7 @@ class FeatureLevel:
 
     def refusal(self, needed: int) -> str | None:
         """Return why a write that needs this level is refused, or None if the level may rise soon (rule 4)."""
-        if not self._engine.store.identity.cluster_id or self._least >= max(needed, AUTOPILOT_LEVEL):
+        if not self._engine.store.identity.cluster_id or needed <= OLDEST.level:
             return None  # the write only has to wait for a leader
         may_rise = (
             self._engine.clock()

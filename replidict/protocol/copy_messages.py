@@ -95,10 +95,11 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     """The index of the last log entry that the process's copy includes."""
     leases: list[int] = []
     """The leases that the process holds."""
-    in_use: bool | None = None
+    in_use: bool = True
     """Whether the program uses the dict. If False, the process gets an answer but no log entries, and sends `Attach`
-    again on first use. None means that the process runs release 0.2.0: its dict is always in use, and it can't read
-    `Logged`."""
+    again on first use."""
+    level: int | None = None
+    """The highest feature level that the process supports. Releases before 0.5.0 don't send it."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -180,6 +181,8 @@ class Connect(_AttachMessage, frozen=True, tag=11):
     """Whether the process has the state at `applied`. If not, it needs the whole state, at that index or later."""
     sent: float
     """As in `Ping`."""
+    level: int | None = None
+    """As in `Attach`."""
 
 
 class Ping(_AttachMessage, frozen=True, tag=12):

@@ -150,11 +150,9 @@ class LocalLink(NodeLink):
 
     def _hello(self) -> msg.Attach:
         if not self.copy.is_readable:
-            return msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=True)
-        leases = list(self.copy.leases.held)
-        return msg.Attach(
-            msg.VERSION, THIS.version, os.getpid(), self.cluster_id, self.node_id, self.last_applied, leases, True
-        )
+            return msg.Attach(msg.VERSION, THIS.version, os.getpid(), level=THIS.level)
+        before = self.cluster_id, self.node_id, self.last_applied, list(self.copy.leases.held)
+        return msg.Attach(msg.VERSION, THIS.version, os.getpid(), *before, level=THIS.level)
 
     def _on_message(self, body: bytearray) -> None:
         message: msg.FromNode = decoded(msg.decode_from_node, body)

@@ -277,7 +277,8 @@ class NetworkLink(NodeLink):
         self._ping_at = now + PING_INTERVAL
         has_copy = self.copy.is_readable
         self._unverified = applied = self.last_applied if has_copy else self._seen
-        self._introduce(connection, msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now))
+        hello = msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now, THIS.level)
+        self._introduce(connection, hello)
 
     def _on_message(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)

@@ -46,7 +46,7 @@ from replidict.status import Status
 from replidict.transport import unix
 from replidict.transport.framing import WireError
 from replidict.transport.sockets import ACCEPT_PAUSE, OUT_OF_DESCRIPTORS
-from replidict.version import EARLIER_LEVELS, LEVEL, Release
+from replidict.version import OLDEST, release_of
 
 logger = Logger(__name__)
 
@@ -91,7 +91,6 @@ class _Process(Subscriber):
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
-        self.takes_lines = False
         self.relay: Relay | None = None
         """The relay that takes over the connection, if the process has made an offer."""
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
@@ -216,7 +215,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     def _attach(self, process: _Process, message: msg.Attach) -> None:
         node, identity = self._node, self._node.store.identity
-        process.release = Release(EARLIER_LEVELS.get(message.release, LEVEL), message.release)
+        process.release = release_of(message.level, message.release)
         if not process.accepted and sum(each.accepted for each in self._processes.values()) >= MOST:
             why = f"{MOST} processes have this dict open, and no more can share it. Close some of them"
             self._send(process, msg.AttachRefused(f"{self._directory}: {why}", try_again=True))
@@ -226,7 +225,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"the process that runs the node {identity.address} has another release of replidict than this one, "
                 f"{message.release}, and the two do not understand each other: restart both with the same"
             )
-        elif process.release.level < node.machine.level:
+        elif process.release.level < max(node.machine.level, OLDEST.level):
             why = too_old(process)
         # The cluster id is empty if the process attached before the node became a member.
         elif message.node_id not in ("", identity.node_id) or message.cluster_id not in ("", identity.cluster_id):
@@ -247,11 +246,11 @@ class AttachedProcesses(CopyFeed[_Process]):
                 wants_discover=self._source is not None,
             )
             self._send(process, attached)
-            if message.in_use is False:
+            if not message.in_use:
                 return
             process.leases.update(message.leases)
             process.sent = message.applied if message.node_id else -1
-            process.attached, process.leaves, process.takes_lines = next(self._order), None, message.in_use is not None
+            process.attached, process.leaves = next(self._order), None
             self._reported = None
             logger.info("%s: process %s attached", node.engine.address, process.pid)
             return
@@ -301,7 +300,7 @@ class AttachedProcesses(CopyFeed[_Process]):
     def _pass_lines(self) -> None:
         lines = deque[msg.Logged]() if self._node_process is None else self._node_process.lines
         for process in self._processes.values():
-            while lines and process.takes_lines and not (process.connection.full or process.connection.dead):
+            while lines and process.attached and not (process.connection.full or process.connection.dead):
                 self._send(process, lines.popleft())
 
     @override
@@ -355,7 +354,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             self._node_process.lines.append(msg.Logged(__name__, logging.ERROR, text))
             self._pass_lines()
             for process in self._processes.values():
-                if process.takes_lines:  # a process of release 0.2.0 would not look for another node
+                if process.attached:
                     self._send(process, msg.AttachRefused(text, try_again=True))
         self._node.engine.poller.unsubscribe(self._listener.fileno())
         self._listener.close()

@@ -26,7 +26,7 @@ from replidict.runtime.logging_thread import Logger
 from replidict.server.copy_feed import CopyFeed, Subscriber, too_old
 from replidict.transport.framing import FrameConnection, WireError
 from replidict.transport.process_connections import CONNECT_LEVEL
-from replidict.version import EARLIER_LEVELS, LEVEL, Release
+from replidict.version import release_of
 
 logger = Logger(__name__)
 
@@ -105,7 +105,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             self._handle(process, message)
 
     def _connect(self, process: _RemoteProcess, message: msg.Connect) -> None:
-        process.release = Release(EARLIER_LEVELS.get(message.release, LEVEL), message.release)
+        process.release = release_of(message.level, message.release)
         if (refusal := self._refusal(process, message)) is not None:
             if not process.connection.full:
                 self._send(process, refusal)

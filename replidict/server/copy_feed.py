@@ -158,10 +158,10 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _pass_on(self, process: Served) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
-        while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process, process.commands[0])):
+        while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process.commands[0])):
             process.commands.popleft()
 
-    def _trim_to_fit(self, process: Served, command: bytes) -> bytes:
+    def _trim_to_fit(self, command: bytes) -> bytes:
         """Return the command to forward. If a batch doesn't fit on the disk, its operations that store values are
         dropped. Each process also checks for space, but can't see what the others are writing. A node with peers never
         drops operations here."""
@@ -172,8 +172,7 @@ class CopyFeed(ABC, Generic[Served]):
                 others = [each for each in batch.operations if not each.stored_values()]
                 if len(others) < len(batch.operations):
                     self._reported = None  # report the free space to the processes before they apply this batch
-                    # A process of release 0.2.0 expects the results of all operations, or none.
-                    return cmd.encode(replace_in(batch, operations=[] if process.release.level < 3 else others))
+                    return cmd.encode(replace_in(batch, operations=others))
         return command
 
     # -- messages to processes ----------------------------------------------------------------------------------------

@@ -498,13 +498,8 @@ class RequestHandler:
     def _admit(self, request: msg.JoinRequest, left: float) -> Answer:
         _check_id("node_id", request.node_id)
         member_of(request.address)
-        # Only lowercase the address. A node of release 0.2.0 would not recognize its own address if it were normalized
-        # any further.
-        address = request.address.lower()
+        address = request.address.lower()  # not normalized: a directory of release 0.2.0 keeps its own spelling
         release = Release(request.level, printable(request.version))
-        known = self._node.engine.state.members.named(address)
-        if known != address and release.version.startswith("0.2."):
-            raise ReplidictError(f"{address} is the member {known}, spelled in another way: start it as {known}")
         if (too_old := self._node.feature_level.too_old(address, release)) is not None:
             raise ReplidictError(too_old)
         admitted = self._cluster.admit(address, request.node_id, request.voter, left, request.voter_count)

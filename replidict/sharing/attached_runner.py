@@ -145,7 +145,7 @@ class AttachedRunner(RemoteRunner):
 
     def _connect(self) -> None:
         deadline = clock() + self._timeout
-        hello = msg.encode(msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=False))
+        hello = msg.encode(msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=False, level=THIS.level))
         while True:
             refusal: ValueError | ReplidictError | None = None
             sock = self._find(PAUSE)

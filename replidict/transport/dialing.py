@@ -36,8 +36,6 @@ from replidict.transport.timeouts import Timeouts
 #    it and accepts the incoming one. If the outgoing connection is already open, the node refuses incoming ones for
 #    `MISSED_CALL` seconds. Later ones are accepted, because a peer that reconnects must have lost the first connection.
 # 3. While a peer is unreachable, each kind of connection failure is logged only once.
-# 4. A release before 0.4.0 accepts any process of a member. So a new process that such a peer has accepted connects to
-#    all others at once: if it is a clone, one of them must stop it before it can vote (see `raft.duplicates`).
 
 
 # The reconnect backoff: the initial and maximum delay in seconds, and the growth factor.
@@ -76,11 +74,6 @@ class Pair:
         if self.live is not None or self.calling is not None or self.coming is not None:
             return False
         return self.greater or now >= self._turned_at + MISSED_CALL
-
-    def hurry(self, now: float) -> None:
-        """Connect without waiting for the peer to do so, unless it has been connected before (rule 4)."""
-        if not self._met:
-            self._turned_at = min(self._turned_at, now - MISSED_CALL)
 
     def crossed(self, now: float) -> bool:
         """Whether to refuse a connection from the peer, because this side has only just opened its own (rule 2)."""

@@ -85,8 +85,6 @@ class OutgoingConnection(ProcessConnection):
             raise _handshake_error(error)
         if session.state is not SessionState.OPEN or session.peer is None:
             return False
-        if session.peer.level < CONNECT_LEVEL:
-            raise ReplidictError(f"it runs replidict {session.peer.release.version}, and connect needs 0.4.0 or later")
         self._connection.on_message = self._on_message
         return True
 

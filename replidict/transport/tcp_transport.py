@@ -352,10 +352,6 @@ class TcpTransport(Transport):
         connection.on_message = partial(self._engine.on_message, address)
         self._announced[address] = connection
         self._dialing.connected(address, now)
-        if self._me.process_id and not process.process_id:
-            for other in self._peers.values():
-                other.hurry(now)
-            self._tick_by(now)
         self._engine.identify(address, process)
         self._onNodeConnected(peer.node)
 

@@ -22,9 +22,10 @@ from replidict.command.keys import _pages
 from replidict.errors import EncodingError
 from replidict.machine.codec import decode, encode
 from replidict.protocol import client_messages as msg
+from replidict.protocol.client_messages import ExportRequest
 from replidict.server import request_handler
 from replidict.transport import admission, handshake
-from replidict.version import Release
+from replidict.version import LEVEL, OLDEST
 from tests.support.clusters import Dict, client_of, cluster, wait_until, wire_of
 from tests.support.command import out, run
 from tests.support.values import same
@@ -247,11 +248,10 @@ def test_delete_everything_with_a_prefix(node: Dict) -> None:
 
 
 def test_an_older_node_gets_no_request_that_it_does_not_know(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.2.0 would disconnect at a request that it doesn't know, so the command refuses to send one."""
-    with monkeypatch.context() as older, cluster(tmp_path, 1) as (node,):
-        older.setattr(handshake, "THIS", Release(2, "0.2.0"))
-        for words in (["export"], ["import", "-"], ["keys", "--values"], ["delete", "--prefix", "a"]):
-            refused = run(node, *words, given=b"{}")
-            assert refused.exit_code == 1 and "runs replidict 0.2.0, which can't do this" in refused.stderr, words
-            assert refused.stdout == ""
-        assert out(node, "keys") == ""
+    """A node would disconnect at a request that it doesn't know, so the command refuses to send one."""
+    monkeypatch.setattr(handshake, "THIS", OLDEST)
+    monkeypatch.setattr(ExportRequest, "since", LEVEL)
+    with cluster(tmp_path, 1) as (node,):
+        refused = run(node, "export")
+        assert refused.exit_code == 1 and f"runs replidict {OLDEST.version}, which can't do this" in refused.stderr
+        assert refused.stdout == "" == out(node, "keys")

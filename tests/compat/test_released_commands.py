@@ -60,6 +60,20 @@ RELEASED = {
     FinishJob 48 key: bytes, request: int
     AdoptEntries 49 prefix: str, jobs: bool, empty_at: int
     """,
+    4: """
+    AutopilotConfiguration 8 voters: list[str], learners: list[str], node_ids: dict[str, str], readers: list[str], \
+autopilot: AutopilotState
+    PutUniqueJob 50 prefix: str, value: bytes, priority: int, rest_ms: int, unique: str
+    TakeLimitedJob 51 prefix: str, request: int, lease: int, wait: bool, max_attempts: int, limit_ms: int
+    StartJob 52 request: int, max_attempts: int, limit_ms: int
+    EndAttempt 53 request: int, rest_ms: int | None, error: str | None, count: bool, fail: bool
+    RetryJob 54 prefix: str, number: int
+    CancelJob 55 prefix: str, number: int
+    DestroyEntries 56 prefix: str, jobs: bool, numbers: list[int], last: int | None
+    Enqueue 57 operation: Append | PutJob | PutUniqueJob
+    ImportJob 58 prefix: str, number: int, priority: int, rest_ms: int, attempts: int, failed: bool, \
+unique: str | None, error: str | None
+    """,
 }
 """For each feature level: the commands and operations that it added, with their tags and fields. A level is added when
 the first release that has it is published, and never changes afterwards."""

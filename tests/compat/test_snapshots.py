@@ -21,7 +21,7 @@ def test_a_follower_installs_a_snapshot_of_another_release(tmp_path: Path, old: 
     ]
     *others, behind = nodes
     for node in others if old == "leader" else [behind]:
-        node.tree = old_release.sources("0.3.0")
+        node.tree = old_release.sources("0.4.0")
     try:
         start_all(nodes)
         behind.kill()

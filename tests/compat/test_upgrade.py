@@ -21,12 +21,12 @@ import pytest
 from replidict.storage.directory import FILE_NAME
 from replidict.version import EARLIER_LEVELS, LEVEL, __version__
 from tests.compat import old_release
-from tests.support.clusters import free_addresses, wait_until
+from tests.support.clusters import wait_until
 from tests.support.processes import ROOT, Process, Refused, equal_copies, leader, own_addresses, start_all
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "0.3.0"
+PREVIOUS = "0.4.0"
 
 STANDSTILL = 10.0
 """The longest time without an acknowledged write, in seconds: twenty election timeouts, because machines may be
@@ -208,16 +208,6 @@ def test_until_the_level_is_raised_the_old_release_may_be_put_back(make: Nodes) 
     assert equal_copies(nodes) == {"k": 3}
 
 
-def test_many_keys_expire_alike_on_old_and_new_nodes(make: Nodes) -> None:
-    """Beside a node of the previous release, all keys that are due expire in one change, because that node does so."""
-    old, new = nodes = make.cluster(own_addresses(2))
-    upgrade(new, kill=False)
-    new.do("transfer_leadership", new.address)
-    new.do("set_many", {str(number): 1 for number in range(2500)}, ttl=0.2)
-    wait_until(lambda: old.status()["expired"] == new.status()["expired"] == 2500, "they have expired")
-    assert [node.do("set", "k", 1) for node in nodes] == [3, 4]
-
-
 def image(path: Path) -> dict[str, str]:
     """Return the hashes of the files in a directory, without the lock and the files that SQLite makes anew each
     time."""
@@ -274,32 +264,17 @@ def test_the_commands_of_both_releases_talk_to_nodes_of_both(make: Nodes) -> Non
             assert nodes[1].do("ttl", "k") > 800
 
 
-def test_the_first_release_must_be_upgraded(make: Nodes) -> None:
-    """A node of release 0.1.0 can't join this release, its command can't read the status, and both errors say why."""
+@pytest.mark.parametrize("release", ["0.1.0", "0.3.0"])
+def test_an_older_release_must_be_upgraded(make: Nodes, release: str) -> None:
+    """A node from before the previous release can't join, its command can't read the status, and both are told why."""
     (here, there) = own_addresses(2)
-    node, old = make.new(None, here), make.new("0.1.0", there)
+    node, old = make.new(None, here), make.new(release, there)
     old.join(here)
     start_all([node])
-    told = "runs replidict 0.1.0, .* talks to 0.2.0 and later: upgrade it"
+    told = f"runs replidict {release}, .* talks to {PREVIOUS} and later: upgrade it"
     with pytest.raises(Refused, match=told):
         old.start()
     assert re.search(told, command(old.tree, node, "status").stderr)
-
-
-def test_members_that_are_known_by_another_spelling(make: Nodes) -> None:
-    """Release 0.2.0 kept addresses as they were written. Its nodes can be upgraded one by one with another spelling of
-    the same addresses, and removed under any spelling."""
-    ports = [address.rpartition(":")[2] for address in free_addresses(3)]
-    nodes = make.cluster([f"[0:0::1]:{port}" for port in ports], "0.2.0")
-    for number, node in enumerate(nodes):
-        node.known_as(f"[::1]:{ports[number]}", [f"[::1]:{port}" for port in ports])
-        upgrade(node, kill=False)
-        nodes[2].do("set", "k", number)
-        assert equal_copies(nodes) == {"k": number}
-        nodes[number].do("transfer_leadership", f"[::1]:{ports[2]}")
-        assert leader(nodes) is nodes[2]
-    nodes[0].do("remove_peer", f"[0::1]:{ports[1]}")
-    assert len(nodes[0].do("members")) == 2
 
 
 def test_an_old_release_can_not_join_a_raised_cluster(make: Nodes) -> None:

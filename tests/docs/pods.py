@@ -1,8 +1,8 @@
 """Runs the pods of deploy/kubernetes.yaml as processes, with the names that the headless service would give them.
 
 `test_deploy` runs `python -m tests.docs.pods DIRECTORY [SOURCES]` in new network, mount and process namespaces. With
-the sources of 0.3.0, the cluster begins as the manifest of that release made it. Each pod is a network namespace, and
-gets a new IP address at every start.
+the sources of an earlier release, the cluster begins with that release and `--peer`. Each pod is a network namespace,
+and gets a new IP address at every start.
 """
 
 from __future__ import annotations

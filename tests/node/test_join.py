@@ -27,7 +27,7 @@ from replidict.protocol.peer_messages import Change, Verdict
 from replidict.runtime.threads import Call
 from replidict.server.joining import Joiner
 from replidict.storage.directory import Directory
-from replidict.version import LEVEL
+from replidict.version import THIS
 from tests.support.clusters import (
     STEADY,
     Dict,
@@ -131,24 +131,15 @@ def test_another_spelling_of_a_member(tmp_path: Path) -> None:
 
 
 def test_joining_with_another_spelling(tmp_path: Path) -> None:
-    """A node of release 0.2.0 has to join with the spelling of its address that the cluster knows, and the error says
-    which. Newer nodes may use another one."""
+    """A node that joins with another spelling of a member's address counts as that member."""
     port = free_addresses(1)[0].rpartition(":")[2]
     known, other = f"[0:0::1]:{port}", f"[::1]:{port}"
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0]) as client:
 
-        def join(address: str, version: str) -> JoinedAnswer:
-            return client.request(
-                lambda i, t: JoinRequest(i, t, address, "0" * 32, False, LEVEL, version), JoinedAnswer
-            )
+        def join(address: str) -> JoinedAnswer:
+            return client.request(lambda i, t: JoinRequest(i, t, address, "0" * 32, False, *THIS), JoinedAnswer)
 
-        assert join(known, "0.2.0").learners == [known]
-        assert join(other, "0.3.0").learners == [known]
-        with pytest.raises(ReplidictError, match=re.escape(f"start it as {known}")):
-            join(other, "0.2.0")
-
-
-# -- joining again ----------------------------------------------------------------------------------------------------
+        assert join(known).learners == join(other).learners == [known]
 
 
 def test_join_is_for_the_first_time(tmp_path: Path) -> None:

@@ -190,6 +190,7 @@ def test_a_cluster_that_was_rolled_back(tmp_path):
 
 def test_connect_needs_level_4(tmp_path, monkeypatch):
     monkeypatch.setattr("replidict.node.feature_level.THIS", Release(3, "0.3.0"))
+    monkeypatch.setattr("replidict.node.feature_level.OLDEST", Release(3, "0.3.0"))
     with single(tmp_path / "n") as (node, address):
         node["a"] = 1
         with pytest.raises(ReplidictError, match="connect needs feature level 4, and its cluster has level 3"):

@@ -21,6 +21,7 @@ from replidict import NotCommitted, ReadTimeout, RemovedError, ReplicatedDict, R
 from replidict.contrib.opened import argument_of
 from replidict.server import discover_source, discovery
 from replidict.transport import sockets
+from replidict.version import LEVEL
 from tests.compat import old_release
 from tests.support.clusters import STEADY, credentials, free_addresses, wait_until
 from tests.support.internals import runner_of
@@ -84,7 +85,8 @@ def test_nodes_with_the_same_arguments_form_one_cluster(start):
     one_cluster(nodes)
     wait_until(lambda: len(nodes[0].members()) == 5, "all are listed")
     assert sum(member.voter for member in nodes[0].members()) == 3
-    assert {(d.status().feature_level, d.status().waiting_for) for d in nodes} == {(4, None)}
+    assert {d.status().waiting_for for d in nodes} == {None}
+    wait_until(lambda: {d.status().feature_level for d in nodes} == {LEVEL}, "all have the highest level")
 
 
 def test_a_cluster_that_is_founded_again_has_another_id(start):
@@ -300,12 +302,12 @@ def test_a_node_joins_a_cluster_of_the_previous_release(start, tmp_path):
     if credentials():
         pytest.skip("the process of the old release has no credentials")
     member = Process(tmp_path / "old", old)
-    member.tree = old_release.sources("0.3.0")
+    member.tree = old_release.sources("0.4.0")
     try:
         member.start().do("set", "key", "old")
         d = start(new, addresses)
         assert d.get("key", linearizable=True) == "old"
-        assert d.status().feature_level == 3
+        assert d.status().feature_level == 4
     finally:
         member.kill()
 

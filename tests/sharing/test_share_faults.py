@@ -81,7 +81,7 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(copy_feed, "STATUS_INTERVAL", 0.0)
     with served(tmp_path / "d") as host, unix.call(tmp_path / "d") as suspended:
         suspended.setblocking(True)
-        suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), in_use=True))))
+        suspended.sendall(frame(msg.encode(msg.Attach(msg.VERSION, "", os.getpid(), level=LEVEL))))
         serving = node_of(host).after_step[0].__self__  # type: ignore[attr-defined]
         wait_until(lambda: bool(serving.status().attached), "it is attached")
         (process,) = serving._processes.values()
@@ -90,13 +90,13 @@ def test_a_suspended_process_takes_no_memory(tmp_path: Path, monkeypatch: pytest
         assert 10_000 < process.connection.queued < 25_000
 
 
-@pytest.mark.parametrize(("release", "in_use"), [("0.2.0", None), ("0.3.0", True)])
-def test_a_program_of_an_earlier_release(tmp_path: Path, release: str, in_use: bool | None) -> None:
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.4.1"])
+def test_a_program_of_an_earlier_release(tmp_path: Path, release: str) -> None:
     """Once all members run this release, a program of an earlier one is refused, because it would misread the log."""
     with served(tmp_path / "d") as host:
         wait_until(lambda: node_of(host).machine.level == LEVEL, "the level has risen")
         with unix.call(tmp_path / "d") as old:
-            reply = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, release, os.getpid(), in_use=in_use)), 60)
+            reply = unix.ask(old, msg.encode(msg.Attach(msg.VERSION, release, os.getpid())), 60)
     assert f"release {release}".encode() in reply and b"upgrade it" in reply
 
 

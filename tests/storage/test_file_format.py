@@ -123,7 +123,9 @@ def test_a_truncated_entry_does_not_raise_the_level(tmp_path: Path) -> None:
 def test_an_unknown_level_stops_the_node() -> None:
     """If a release doesn't know the new level, the error says what to do, and nothing of the entry is applied."""
     machine = StateMachine(DEFAULT_CODEC)
-    with pytest.raises(StorageError, match=r"level 5.*this release of replidict knows 4.*Upgrade replidict"):
+    with pytest.raises(
+        StorageError, match=rf"level {LEVEL + 1}.*this release of replidict knows {LEVEL}.*Upgrade replidict"
+    ):
         machine.apply(1, cmd.encode(cmd.RaiseLevel(LEVEL + 1)))
     assert (machine.applied_index, machine.level) == (0, 1)
 
@@ -282,5 +284,5 @@ def test_a_snapshot_of_a_later_format_is_refused_in_words(tmp_path: Path) -> Non
         source.put("k", 1)
         source.snapshot(tmp_path / "snapshot")
     execute(tmp_path / "snapshot", f"PRAGMA user_version = {schema.LATEST + 1}")
-    with pytest.raises(StorageError, match=r"another release wrote it \(format 8\)"):
+    with pytest.raises(StorageError, match=rf"another release wrote it \(format {schema.LATEST + 1}\)"):
         snapshot.check(tmp_path / "snapshot")

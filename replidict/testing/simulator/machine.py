@@ -385,7 +385,7 @@ class Machine:
 
     def _transport(self, *arguments: Any) -> SimulatedTransport:
         cluster, on_send = self.cluster, partial(self.cluster.observer.sent, self)
-        process_id = f"{cluster.loop.now:016.6f} {self.endpoint} {self.incarnation}" if self.release == THIS else ""
+        process_id = f"{cluster.loop.now:016.6f} {self.endpoint} {self.incarnation}"
         hello = SimulatedHello(Process(self.disk.node_id, process_id), self.release, cluster.options.lease_reads)
         self.transport = SimulatedTransport(cluster.network, self.endpoint, hello, on_send, *arguments)
         return self.transport
