@@ -731,12 +731,12 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         return self.sync.locks()
 
-    async def break_lock(self, name: str, *, token: int) -> bool:
+    async def break_lock(self, name: str, *, token: int, timeout: float | None = None) -> bool:
         """Take a lock away from its holder. See `ReplicatedDict.break_lock`.
 
         If the call is cancelled, the holder may still lose the lock.
         """
-        return await self._driver.run(self._core.operations.break_lock, name, token, self._core.timeout)
+        return await self._driver.run(self._core.operations.break_lock, name, token, self._core.seconds(timeout))
 
     def run_as_leader(
         self, name: str, work: Callable[[Held], Awaitable[object]], *, ttl: float = 10.0, info: str = ""

@@ -1672,13 +1672,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return self._core.copy.lock_infos()
 
-    def break_lock(self, name: str, *, token: int) -> bool:
+    def break_lock(self, name: str, *, token: int, timeout: float | None = None) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
 
         Args:
             name: The name of the lock.
             token: The holder's fencing token, as returned by `locks`. If nobody holds the lock with this token any
                 more, nothing happens.
+            timeout: As for `set`.
 
         Returns:
             Whether the lock was held with this token.
@@ -1694,7 +1695,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.break_lock("report", token=lock.held.token), d.locks()
             (True, ())
         """
-        return self._core.run(self._core.operations.break_lock, name, token, self._core.timeout)
+        return self._core.run(self._core.operations.break_lock, name, token, self._core.seconds(timeout))
 
     # -- leaders ------------------------------------------------------------------------------------------------------
 

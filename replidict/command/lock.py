@@ -2,10 +2,11 @@
 
 Rules:
 
-1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command's process group gets
-   SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, it gets SIGKILL.
-2. The lock is released only after the whole group has ended. Processes that outlive the command get SIGTERM, and
-   SIGKILL a second later.
+1. The ttl counts from when the last acknowledged renewal was sent. At 0.7 ttl, the command and its descendants
+   get SIGTERM. At 0.9 ttl, or as soon as the lock is known to be lost, they get SIGKILL.
+2. The lock is released only after all of them have ended. Processes that outlive the command get SIGTERM, and SIGKILL a
+   second later. Only a daemon, which has a session of its own, may outlive a command that ends normally: one that exits
+   by itself, and was not told to stop.
 3. A command that was signalled for the sake of the lock may not have finished its work, even if it exits with 0. So the
    exit status is then `LOST`.
 """
@@ -39,7 +40,7 @@ from replidict.runtime.threads import clock
 if sys.platform == "win32":
     ProcessGroup = Any
 else:
-    from replidict.command.process_group import ProcessGroup
+    from replidict.command.process_group import ProcessGroup, WatchdogEnded
 
 BUSY, LOST, NOT_EXECUTABLE, NOT_FOUND = 75, 76, 126, 127
 """The exit statuses that only this command has. 75 is `EX_TEMPFAIL`, and the last two are those of a shell."""
@@ -59,12 +60,14 @@ CONFIRM_SECONDS = 3.0
 POLL_SECONDS = 0.05
 """The longest time between two looks at the lock and the command."""
 
-PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGTSTP")
+STOPPING = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM")
+PASSED_ON = (*STOPPING, "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGTSTP")
 
 
 @click.command()
 @click.argument("name", type=utf8)
 @click.argument("command", metavar="-- COMMAND [ARGUMENT]...", nargs=-1, type=click.UNPROCESSED)
+@click.option("--shared", is_flag=True, help="Hold the lock together with other shared holders.")
 @click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
 @click.option("--wait", type=Seconds(0), metavar="SECONDS", help="Give up after this time, instead of never.")
 @click.option(
@@ -75,6 +78,7 @@ PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SI
 def lock(
     name: str,
     command: tuple[str, ...],
+    shared: bool,
     no_wait: bool,
     wait: float | None,
     ttl: float,
@@ -94,7 +98,7 @@ def lock(
     if sys.platform == "win32":
         raise Failure("lock needs process groups, which Windows lacks: use d.lock() in a Python program instead")
     info = os.fsencode(os.path.basename(command[0])).decode(errors="replace")[:100]  # arguments may be secret
-    lock_spec(name, ttl, False, info)  # check the arguments before connecting
+    lock_spec(name, ttl, shared, info)  # check the arguments before connecting
     with (
         _handling([signal.SIGHUP, signal.SIGTERM], _give_up),
         closing(ProcessGroup()) as group,
@@ -104,7 +108,7 @@ def lock(
             d.barrier()  # fail if there is no majority, rather than wait for the lock for ever
         except ReadTimeout as error:
             raise _no_majority(name) from error
-        wanted = d.lock(name, ttl=ttl, info=info)
+        wanted = d.lock(name, ttl=ttl, shared=shared, info=info)
         held = _acquire(d, wanted, ttl, 0.0 if no_wait else inf if wait is None else wait)
         with closing(group):  # before the dict is closed, which frees the lock
             status = _run(group, command, held, ttl)
@@ -185,38 +189,57 @@ def _run(group: ProcessGroup, command: Sequence[str], held: Held, ttl: float) ->
         raise NotImplementedError  # `lock` has refused already
     signals = SimpleQueue[int]()
     held.on_lost(partial(signals.put, signal.SIGCHLD))  # only wakes the loop
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the command's status is discarded
     with _handling([signal.SIGCHLD, *(signal.Signals[name] for name in PASSED_ON)], signals.put):
         try:
-            group.start(
-                command, os.environ | {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl
-            )
+            group.start(command, {"REPLIDICT_LOCK_TOKEN": str(held.token)}, renewed_at(held) + KILL_AT * ttl)
+            return _supervise(group, held, ttl, signals)
         except OSError as error:
             status = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
             raise Failure(f"can't run {command[0]!r}: {error.strerror}", status) from error
-        was_terminated, leftovers_until = False, inf
-        while True:
-            exited = group.poll()
-            group.follow_stop(partial(is_held, held))
-            try:
-                held.check()
-            except LockLost as error:
-                raise Failure(f"{error}. The command was killed", LOST) from error
-            renewed = renewed_at(held)
-            group.kill_at(renewed + KILL_AT * ttl)
-            if exited is not None:
-                if not group.send(signal.SIGTERM if leftovers_until == inf else 0) or clock() >= leftovers_until:
-                    break
-                leftovers_until = min(leftovers_until, clock() + LEFTOVER_SECONDS)
-            elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
-                was_terminated = group.send(signal.SIGTERM)
-            with suppress(Empty):
-                if (number := signals.get(timeout=min(POLL_SECONDS, ttl / 50))) != signal.SIGCHLD:
-                    group.send(number)
+        except LockLost as error:
+            raise Failure(f"{error}. The command was killed", LOST) from error
+        except WatchdogEnded as error:
+            raise Failure(f"the command under the lock {held.name!r} was killed, because {error}", LOST) from error
+
+
+def _supervise(group: ProcessGroup, held: Held, ttl: float, signals: SimpleQueue[int]) -> int:
+    """Follow the rules until the command has ended, and return its exit status as a shell reports it."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    was_terminated, was_told_to_stop, leftovers_until = False, False, inf
+    while True:
+        held.check()
+        exited = group.poll()
+        group.follow_stop(partial(is_held, held))
+        renewed = renewed_at(held)
+        group.kill_at(renewed + KILL_AT * ttl)
+        if exited is not None:
+            leftovers = signal.SIGTERM if leftovers_until == inf else 0 if clock() < leftovers_until else signal.SIGKILL
+            leftovers_until = min(leftovers_until, clock() + LEFTOVER_SECONDS)
+            is_normal = exited >= 0 and not (was_terminated or was_told_to_stop)
+            if not group.send_to_all(leftovers, daemons=not is_normal) or clock() > leftovers_until + LEFTOVER_SECONDS:
+                break
+        elif not was_terminated and clock() >= renewed + TERMINATE_AT * ttl:
+            was_terminated = group.send_to_all(signal.SIGTERM)
+        with suppress(Empty):
+            number = signal.Signals(signals.get(timeout=min(POLL_SECONDS, ttl / 50)))
+            was_told_to_stop |= number.name in STOPPING
+            if number == signal.SIGTERM:  # a script's trap has to wait for its current step, even one under `timeout`
+                group.send_to_all(number)
+            elif number != signal.SIGCHLD:
+                group.send(number)
+    held.check()
+    if is_normal:
+        group.spare_daemons()
     if was_terminated:
         raise Failure(
             f"the lock {held.name!r} was not renewed for {TERMINATE_AT * ttl:.3g} s, so the command got SIGTERM. It "
-            f"has exited with status {exited}. Check that a majority can be reached, or use a longer --ttl",
+            f"has exited with status {_as_in_a_shell(exited)}. Check that a majority can be reached, or use a longer "
+            "--ttl",
             LOST,
         )
-    return exited
+    return _as_in_a_shell(exited)
+
+
+def _as_in_a_shell(status: int) -> int:
+    return status if status >= 0 else 128 - status

@@ -1,11 +1,10 @@
-"""Runs the command of `replidict lock` in a process group that can't outlive its lock. Not available on Windows.
+"""Runs the command of `replidict lock` so that its processes can't outlive its lock. Not available on Windows.
 
 Rules:
 
-1. The command leads a new process group, so that one signal reaches all of its processes. Being the leader also keeps
-   programs such as `timeout`, which make a group for themselves, from leaving it.
-2. A guard process kills the group when this process dies, or when a deadline passes. The command reports its id to the
-   guard before it executes anything, so it is never unguarded.
+1. The command leads a new process group, so that one signal reaches most of its processes, as from a terminal.
+2. Its parent is a watchdog (`watchdog.py`), which kills all its descendants when this process dies, or when a deadline
+   passes. If the watchdog dies instead, this process adopts them and kills them.
 3. Only the foreground group may read from a terminal. The command becomes that group at once if both standard input and
    standard output are the terminal. Otherwise it has to try to use the terminal first, because another program of a
    pipeline, such as a pager, may need it.
@@ -14,126 +13,117 @@ Rules:
 
 from __future__ import annotations
 
+import inspect
 import os
+import select
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import click
+
+from replidict.command import watchdog
+from replidict.command.watchdog import adopt_orphans, descendants, give_terminal, kill, kill_descendants
 
 assert sys.platform != "win32"
-
-GUARD = """
-import os, select, signal, time
-for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM:
-    signal.signal(number, signal.SIG_IGN)
-clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-os.write(1, b"ready")
-lines = open(0, "rb", buffering=0)
-if group := lines.readline():
-    deadline = float("inf")
-    while True:
-        left = deadline - time.clock_gettime(clock)
-        if select.select([lines], [], [], min(max(left, 0), 1))[0]:
-            if not (line := lines.readline()):
-                break
-            deadline = float(line)
-        elif left <= 0:
-            break
-    os.killpg(int(group), signal.SIGKILL)
-"""
-"""The program of the guard. It reads the id of the group and then deadlines, one on each line. It wakes up every
-second, because the timeout of `select` doesn't count the time for which the machine is suspended."""
 
 FOR_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 """These signals stop a process that uses the terminal from the background."""
 
+PATIENCE_SECONDS = 3.0
+"""How long killed processes may take to end before the user is told what `replidict` is waiting for."""
+
+
+class WatchdogEnded(Exception):
+    """The watchdog has ended before the command did. The message says why."""
+
 
 class ProcessGroup:
-    """A command with all processes that it starts. Creating this object starts only the guard. Use it in the main
+    """A command with all processes that it starts. Creating this object starts only the watchdog. Use it in the main
     thread, and call `close` at the end."""
 
     def __init__(self) -> None:
-        self._command: subprocess.Popen[bytes] | None = None
+        self._leader = 0
+        self._status: int | None = None
         self._deadline = 0.0
         self._stopped_by: int | None = None
-        self._is_gone = False
+        self._is_gone = self._spares_daemons = False
         with ExitStack() as stack:
             self._terminal: int | None = None
             with suppress(OSError):  # there is no terminal
                 self._terminal = os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK)
                 stack.callback(os.close, self._terminal)
-            guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", "-c", GUARD],
-                bufsize=0,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-            )
-            stack.enter_context(guard)
-            stack.callback(guard.kill)
-            assert guard.stdin is not None and guard.stdout is not None
-            if not guard.stdout.read(1):
-                raise ChildProcessError(0, "the process that guards the command did not start", sys.executable)
-            self._to_guard = guard.stdin.fileno()
-            os.set_blocking(self._to_guard, False)
+            self._has_descendants = adopt_orphans()
+            stack.callback(adopt_orphans, False)
+            # After `exec replidict`, this process may have children of the shell, such as a `tee` for its output.
+            self._strangers = {each.pid for each in descendants(os.getpid())} if self._has_descendants else set()
+            (their_orders, orders), (self._reports, their_reports) = os.pipe(), os.pipe()
+            stack.callback(os.close, self._reports)
+            self._orders = stack.enter_context(open(orders, "wb", buffering=0))
+            self._watchdog = _start_watchdog(their_orders, their_reports)
+            # If SIGCHLD is ignored, exit statuses are discarded. The watchdog has inherited that for the command.
+            stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, signal.SIG_DFL))
+            stack.callback(self._end)
+            try:
+                watchdog.receive(self._reports)
+            except EOFError:
+                raise ChildProcessError(0, "the watchdog of the command did not start", sys.executable) from None
             self._opened = stack.pop_all()
 
-    def start(self, command: Sequence[str], environment: Mapping[str, str], deadline: float) -> None:
-        """Start the command with this process's descriptors. `deadline` is for `kill_at`. Raises `OSError` if the
-        command can't be executed."""
+    def start(self, command: Sequence[str], variables: Mapping[str, str], deadline: float) -> None:
+        """Start the command as the caller of `replidict` would have, with additional environment variables. `deadline`
+        is for `kill_at`. Raises the same errors as `poll`."""
         takes_terminal = os.isatty(0) and os.isatty(1) and self._is_foreground(os.getpgrp())
-
-        def before_exec() -> None:
-            os.write(self._to_guard, f"{os.getpid()}\n{deadline}\n".encode())
-            if takes_terminal:
-                self._give_terminal(os.getpid())
-
-        try:
-            self._command = subprocess.Popen(
-                command, env=environment, close_fds=False, process_group=0, preexec_fn=before_exec
-            )
-        except OSError:
-            if takes_terminal:
-                self._give_terminal(os.getpgrp())
-            raise
+        words = [os.fsencode(word).hex() for word in (shutil.which(command[0]) or command[0], *command)]
+        environment = _given_environment() | {name.encode(): value.encode() for name, value in variables.items()}
+        self._order((words, {name.hex(): value.hex() for name, value in environment.items()}, takes_terminal, deadline))
+        while not self._leader:
+            self._read_report()
 
     def kill_at(self, deadline: float) -> None:
-        """Have the guard kill the group at this time of `clock`, instead of at the previous deadline."""
+        """Have the watchdog kill everything at this time of `clock`, instead of at the previous deadline."""
         if deadline != self._deadline:
             self._deadline = deadline
-            with suppress(OSError):  # somebody has killed or stopped the guard
-                os.write(self._to_guard, f"{deadline}\n".encode())
+            self._order(deadline)
 
     def send(self, number: int) -> bool:
-        """Send a signal to all processes of the group. Returns False if there are none."""
-        if self._command is not None and not self._is_gone:
-            try:
-                os.killpg(self._command.pid, number)
+        """Send a signal to the command's process group. Returns False if it is empty."""
+        if self._leader and not self._is_gone:
+            if kill(-self._leader, number):
                 return True
-            except (ProcessLookupError, PermissionError):  # macOS raises the latter if only zombies are left
-                self._is_gone = self._command.returncode is not None  # from now on, the id may be reused
+            self._is_gone = self._status is not None  # from now on, the id may be reused
         return False
 
+    def send_to_all(self, number: int, *, daemons: bool = True) -> bool:
+        """Send a signal to the command's descendants, in any process group. Without `daemons`, those in other sessions
+        are left out. Returns False if nobody got it."""
+        if not self._has_descendants:
+            return self.send(number)
+        found = [
+            each
+            for each in descendants(os.getpid(), self._strangers)
+            if each.is_alive and each.pid != self._watchdog.pid and (daemons or each.session == os.getsid(0))
+        ]
+        reached = self.send(number) and any(each.group == self._leader for each in found)  # it may have only zombies
+        return sum(kill(each.pid, number) for each in found if each.group != self._leader) > 0 or reached
+
     def poll(self) -> int | None:
-        """Return the command's exit status as a shell reports it, or None if the command has not ended."""
-        command = self._command
-        assert command is not None
-        if command.returncode is None:
-            changed, status = os.waitpid(command.pid, os.WNOHANG | os.WUNTRACED)
-            if not changed:
-                return None
-            if os.WIFSTOPPED(status):
-                self._stopped_by = os.WSTOPSIG(status)
-                return None
-            command.returncode = os.waitstatus_to_exitcode(status)
-        return command.returncode if command.returncode >= 0 else 128 - command.returncode
+        """Return the command's exit status, or None if it has not ended. As in `subprocess`, a negative status is a
+        signal. Raises `OSError` if the command can't be executed, and `WatchdogEnded`."""
+        self._watchdog.send_signal(signal.SIGCONT)  # somebody may have stopped it
+        reports = select.poll()
+        reports.register(self._reports, select.POLLIN)
+        while self._status is None and reports.poll(0):
+            self._read_report()
+        return self._status
 
     def follow_stop(self, may_continue: Callable[[], bool]) -> None:
         """If `poll` has found the command stopped, give it the terminal or stop this process too (rules 3 and 4). Then
         let the command continue, provided that `may_continue` returns True."""
-        assert self._command is not None
         number, self._stopped_by = self._stopped_by, None
         if number is None or number not in (signal.SIGTSTP, *FOR_TERMINAL):
             return
@@ -145,18 +135,54 @@ class ProcessGroup:
             os.kill(0 if had_terminal or number in FOR_TERMINAL else os.getpid(), number)
             signal.signal(number, handler)
         if (had_terminal or number in FOR_TERMINAL) and self._is_foreground(os.getpgrp()):
-            self._give_terminal(self._command.pid)
+            give_terminal(self._leader)
         if may_continue():
             self.send(signal.SIGCONT)
 
+    def spare_daemons(self) -> None:
+        """Let the processes in other sessions survive `close`."""
+        self._spares_daemons = True
+
     def close(self) -> None:
-        """Kill whatever is left of the group, and end the guard. Idempotent."""
-        with self._opened:
-            if self._command is not None:
-                self.send(signal.SIGKILL)
-                self._command.wait()
-                self._take_terminal_back()
-                self._command = None
+        """Kill whatever is left of the command, wait until it has ended, and end the watchdog. Idempotent."""
+        self._opened.close()
+
+    def _end(self) -> None:
+        if self._spares_daemons:
+            self.send_to_all(signal.SIGKILL, daemons=False)
+            self._watchdog.kill()
+        self._orders.close()
+        self._watchdog.send_signal(signal.SIGCONT)
+        try:
+            self._watchdog.wait(PATIENCE_SECONDS)
+        except subprocess.TimeoutExpired:
+            click.echo("Waiting for processes of the command that can't be killed, such as another user's", err=True)
+        if self._watchdog.wait() and not self._spares_daemons:  # it has not finished its work
+            self.send(signal.SIGKILL)
+            if self._has_descendants:
+                kill_descendants(self._strangers)
+        self._take_terminal_back()
+
+    def _order(self, message: object) -> None:
+        self._watchdog.send_signal(signal.SIGCONT)
+        watchdog.send(self._orders.fileno(), message)
+
+    def _read_report(self) -> None:
+        try:
+            report = watchdog.receive(self._reports)
+        except EOFError:
+            status = self._watchdog.wait()
+            why = f"its watchdog process died with status {status}" if status else "the lock was not renewed in time"
+            raise WatchdogEnded(why) from None
+        match report:
+            case "started", int(pid):
+                self._leader = pid
+            case "failed", int(number):
+                raise OSError(number, os.strerror(number))
+            case "changed", int(status) if os.WIFSTOPPED(status):
+                self._stopped_by = os.WSTOPSIG(status)
+            case "changed", int(status):
+                self._status = os.waitstatus_to_exitcode(status)
 
     def _is_foreground(self, group: int) -> bool:
         try:
@@ -166,14 +192,36 @@ class ProcessGroup:
 
     def _take_terminal_back(self) -> bool:
         """If the command has the terminal, take it back and return True."""
-        assert self._command is not None
-        if had_terminal := self._is_foreground(self._command.pid):
-            self._give_terminal(os.getpgrp())
+        if had_terminal := self._leader != 0 and self._is_foreground(self._leader):
+            give_terminal(os.getpgrp())
         return had_terminal
 
-    def _give_terminal(self, group: int) -> None:
-        assert self._terminal is not None
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])  # it would stop a background process
-        with suppress(OSError):  # the terminal has hung up, or the group has ended
-            os.tcsetpgrp(self._terminal, group)
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+def _start_watchdog(*pipes: int) -> subprocess.Popen[bytes]:
+    """Start the watchdog with all inheritable descriptors, and hand its ends of the pipes over to it.
+
+    Its command line names neither the package nor a virtual environment, so that `pkill -f replidict` misses it."""
+    program = "import os; exec(os.environ['WATCHDOG'])"
+    try:
+        for pipe in pipes:
+            os.set_inheritable(pipe, True)
+        return subprocess.Popen(
+            [os.path.realpath(sys.executable), "-I", "-S", "-c", program, *map(str, pipes)],
+            env=os.environ | {"WATCHDOG": inspect.getsource(watchdog)},
+            close_fds=False,
+            process_group=0,
+        )
+    finally:
+        for pipe in pipes:
+            os.close(pipe)
+
+
+def _given_environment() -> dict[bytes, bytes]:
+    """Return the environment without the `LC_CTYPE` that Python sets when it starts in the C locale (PEP 538)."""
+    environment = {name: value for name, value in os.environb.items() if name}
+    with suppress(OSError):  # only Linux keeps the original
+        given = Path("/proc/self/environ").read_bytes().split(b"\0")
+        environment.pop(b"LC_CTYPE", None)
+        if locale := next((each for each in given if each.startswith(b"LC_CTYPE=")), None):
+            environment[b"LC_CTYPE"] = locale.partition(b"=")[2]
+    return environment

@@ -22,8 +22,11 @@ from tests.support.serving import COMMAND, environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")]
 
-FAMILY = "sleep 600 & echo $$ $!; wait"
-"""A script that prints its own process id and that of its child."""
+FAMILY = """sleep 600 & child=$!
+    step=$(timeout 600 sh -c 'sleep 600 > /dev/null & echo $!')
+    daemon=$(setsid sh -c 'sleep 600 > /dev/null & echo $!')
+    echo $$ $child $step $daemon; wait"""
+"""A script that prints the ids of itself, its child, an orphan in another process group, and a daemon."""
 
 
 @pytest.fixture
@@ -140,11 +143,93 @@ def test_the_group_dies_with_replidict(d, start):
     wait_until_gone(pids)
 
 
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+@pytest.mark.parametrize("victim", ["replidict", "watchdog", "command"])
+def test_no_descendant_is_left_when_the_lock_is_released(d, start, victim):
+    """Whichever of the three processes is ended from outside, all descendants have ended before the next holder."""
+    process = start(d, FAMILY, "--ttl", "600")
+    pids = process.stdout.readline().split()
+    pid, number, status = {
+        "replidict": (process.pid, signal.SIGTERM, 143),
+        "watchdog": (parent_of(pids[0]), signal.SIGKILL, 76),
+        "command": (int(pids[0]), signal.SIGKILL, 137),
+    }[victim]
+    os.kill(pid, number)
+    with d.lock("job"):
+        assert [state_of(pid) for pid in pids] == ["Z"] * 4
+    assert process.wait(60) == status
+
+
+def test_replidict_and_its_watchdog_are_killed_together(d, start):
+    """The kernel then kills the command's process group."""
+    process = start(d, "sleep 600 & echo $$ $!; wait", "--ttl", "600")
+    pids = process.stdout.readline().split()
+    process.send_signal(signal.SIGSTOP)
+    wait_until(lambda: state_of(process.pid) == "T", "it is stopped")
+    os.kill(parent_of(pids[0]), signal.SIGKILL)
+    process.kill()
+    wait_until_gone(pids)
+
+
+def test_only_a_daemon_outlives_a_command_that_ends_normally(d, start):
+    """So does a child that `replidict` has inherited, which is none of the command's."""
+    with subprocess.Popen(["sleep", "600"]) as stranger:
+        try:
+            assert run(d, "lock", "job", "--", "sh", "-c", "kill -9 $PPID; sleep 600").exit_code == 76
+            assert stranger.poll() is None
+        finally:
+            stranger.kill()
+    process = start(d, FAMILY.removesuffix("wait"))
+    *others, daemon = process.stdout.readline().split()
+    assert process.wait(60) == 0 and state_of(daemon) != "Z"
+    os.kill(int(daemon), signal.SIGKILL)
+    assert [state_of(pid) for pid in others] == ["Z"] * 3
+
+
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=["as under cron", "C"])
+def test_the_command_inherits_what_the_caller_gave(d, locale):
+    """Its environment, ignored and blocked signals and descriptors are the same as without the lock."""
+
+    def prepare():
+        for number in (signal.SIGHUP, signal.SIGINT, signal.SIGCHLD):
+            signal.signal(number, signal.SIG_IGN if locale else signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, [signal.SIGUSR1])
+        os.close(0)
+
+    def output(*command):
+        given = {"PATH": os.defpath, "ODD": "caf\udce9"} | locale
+        lines = subprocess.check_output(command, env=given, preexec_fn=prepare, timeout=60).splitlines()
+        return [line for line in lines if not line.startswith(b"REPLIDICT_LOCK_TOKEN=")]
+
+    locked = [COMMAND, "lock", "job", "--node", d.status().address, "--"]
+    for command in (["env"], ["grep", "^Sig[BI]", "/proc/self/status"], ["ls", "/proc/self/fd"]):
+        assert output(*locked, *command) == output(*command)
+
+
+def test_a_script_without_a_shebang(d, tmp_path):
+    """It is run by `sh`, also if it is found on the path. A binary for another machine is not."""
+    for name, content in [("script", b"exit $1\n"), ("binary", b"\x7fELF\0\0")]:
+        (tmp_path / name).write_bytes(content)
+        (tmp_path / name).chmod(0o755)
+    assert run(d, "lock", "job", "--", "script", "42", PATH=str(tmp_path)).exit_code == 42
+    assert run(d, "lock", "job", "--", tmp_path / "binary").exit_code == 126
+
+
+def test_a_shared_lock(d):
+    """With `--shared`, the command runs beside other shared holders, but not beside an exclusive one."""
+    for shared, options, status in [(True, ["--shared"], 0), (True, [], 75), (False, ["--shared"], 75)]:
+        with d.lock("job", shared=shared):
+            assert run(d, "lock", "job", "--no-wait", *options, "--", "true").exit_code == status
+
+
 def test_break_lock(d, start):
     """`break-lock` kills the group at once."""
     process = start(d, f"trap '' TERM; {FAMILY}", "--ttl", "600")
     pids = process.stdout.readline().split()
-    assert d.break_lock("job", token=d.locks()[0].token)
+    assert d.break_lock("job", token=d.locks()[0].token, timeout=30)
     assert process.wait(60) == 76 and "break_lock" in process.stderr.read()
     wait_until_gone(pids)
 
@@ -217,7 +302,9 @@ def test_commands_never_overlap(tmp_path, start):
     """While nodes and contenders are killed, one command runs at a time, and the tokens increase. The commands also
     take a lock of the kernel, which they can't get while any process of another command is alive."""
     journal, rng = tmp_path / "journal", random.Random(1)
-    work = f"echo $REPLIDICT_LOCK_TOKEN $PPID $$ >> {journal}; trap '' TERM; sleep 600 & wait"
+    work = (
+        f"echo $REPLIDICT_LOCK_TOKEN $(cut -d' ' -f4 /proc/$PPID/stat) $$ >> {journal}; trap '' TERM; sleep 600 & wait"
+    )
     script = f"exec 9> {tmp_path}/flock; flock -n 9 || echo overlap 0 0 >> {journal}; {work}"
     journal.touch()
 

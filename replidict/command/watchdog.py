@@ -1,0 +1,220 @@
+"""The watchdog of `replidict lock`: the parent process of the command. It kills the command with all its descendants
+when `replidict` dies or asks for that, or when a deadline passes. Not available on Windows.
+
+The source of this module runs in an interpreter of its own, so it may import only the standard library.
+
+Rules:
+
+1. On Linux, the watchdog is a subreaper: it adopts the orphans among its descendants. So it can find every process of
+   the command, whatever its process group or session. Elsewhere, it can only reach the command's process group.
+2. `replidict` sends the command with its environment and the first deadline, and then later deadlines. The end of that
+   pipe is the order to kill. The watchdog exits once everything has ended. Messages are JSON, with bytes in hex.
+3. The reports are ("ready", 0), ("started", the command's id), ("failed", errno) and ("changed", a wait status).
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import selectors
+import signal
+import sys
+import time
+from collections import namedtuple
+from collections.abc import Collection
+from contextlib import suppress
+
+assert sys.platform != "win32"
+
+CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+PR_SET_CHILD_SUBREAPER = 36
+
+Process = namedtuple("Process", ["pid", "group", "session", "is_alive"])  # importing `typing` would slow the start
+
+
+def send(pipe: int, message: object) -> None:
+    """Write a message to a pipe. Does nothing if the reader has died."""
+    data = json.dumps(message).encode()
+    data = len(data).to_bytes(4) + data
+    with suppress(BrokenPipeError):
+        while data:
+            data = data[os.write(pipe, data) :]
+
+
+def receive(pipe: int) -> object:
+    """Wait for the next message of a pipe. Raises `EOFError` at its end."""
+
+    def read(size: int) -> bytes:
+        data = b""
+        while len(data) < size:
+            if not (more := os.read(pipe, size - len(data))):
+                raise EOFError
+            data += more
+        return data
+
+    return json.loads(read(int.from_bytes(read(4))))
+
+
+def adopt_orphans(enabled: bool = True) -> bool:
+    """Make this process a subreaper, or end that. Returns whether `descendants` works on this system."""
+    try:
+        import ctypes
+
+        if sys.platform != "linux" or os.readlink("/proc/self") != str(os.getpid()):  # /proc of another namespace
+            return False
+        return bool(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (enabled, 0, 0, 0))) == 0)
+    except (ImportError, OSError):
+        return False
+
+
+def descendants(root: int, spared: Collection[int] = ()) -> list[Process]:
+    """List the descendants of a process, parents first. Leaves out the `spared` processes and their descendants."""
+    children: dict[int, list[Process]] = {}
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # it may have ended
+            fields = file.read().rpartition(b")")[2].split()
+            is_alive = fields[0] != b"Z" or int(fields[17]) > 1  # a zombie's other threads may still be running
+            if pid not in spared:
+                children.setdefault(int(fields[1]), []).append(Process(pid, int(fields[2]), int(fields[3]), is_alive))
+    found = children.pop(root, [])
+    for process in found:
+        found.extend(children.pop(process.pid, ()))
+    return found
+
+
+def kill(pid: int, number: int) -> bool:
+    """Send a signal to a process or, if `pid` is negative, to a group. Returns whether anybody got it."""
+    try:
+        os.kill(pid, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def kill_descendants(spared: Collection[int] = ()) -> None:
+    """Kill the descendants of this subreaper, and wait until all have ended, even those that it may not kill.
+
+    A process that forks and exits during a round can't hide its child: it stays a zombie, and causes another round."""
+    pause = 0.001
+    while found := descendants(os.getpid(), spared):
+        for process in found:
+            if process.group == process.pid:
+                kill(-process.pid, signal.SIGKILL)  # also reaches its members that were forked after the listing
+            kill(process.pid, signal.SIGKILL)
+        time.sleep(pause)
+        pause = min(2 * pause, 0.1)
+        for process in found:
+            with suppress(ChildProcessError):
+                os.waitpid(process.pid, os.WNOHANG)
+
+
+def give_terminal(group: int) -> None:
+    """Make a process group the foreground group of this process's terminal."""
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])  # it would stop a background process
+    with suppress(OSError), open(os.open(os.ctermid(), os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as terminal:
+        os.tcsetpgrp(terminal.fileno(), group)  # fails if the terminal has hung up, or the group has ended
+    signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+
+
+def _die_with_watchdog(pipe: tuple[int, int]) -> None:
+    """Have Linux kill this process group when the watchdog, which alone keeps `pipe` open, dies. That works even if
+    `replidict` is killed at the same moment: closing either end of a pipe signals the owner of the other end."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # some sandboxes don't implement this
+            for end in pipe:
+                fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+
+def _execute(path: bytes, command: list[bytes], environment: dict[bytes, bytes]) -> None:
+    """Replace this process with the command. As in a shell, a text file without a shebang is run by `sh`."""
+    try:
+        os.execvpe(path, command, environment)
+    except OSError as error:
+        if error.errno == errno.ENOEXEC:
+            with open(path, "rb") as file:
+                if b"\0" not in file.readline(256):
+                    os.execve("/bin/sh", [b"sh", b"--", path, *command[1:]], environment)
+        raise
+
+
+def _watch(orders: int, reports: int, woken: int, command: int, deadline: float, parent: int) -> None:
+    """Report what becomes of the command. Returns when it is time to kill."""
+    with suppress(EOFError), selectors.DefaultSelector() as selector:
+        for pipe in orders, woken:
+            selector.register(pipe, selectors.EVENT_READ)
+        while True:
+            with suppress(ChildProcessError):
+                while (changed := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
+                    if changed[0] == command:
+                        send(reports, ("changed", changed[1]))
+                        kill(parent, signal.SIGCHLD)  # wakes its loop
+            left = deadline - time.clock_gettime(CLOCK)
+            # Wake up every second, because this timeout doesn't count the time for which the machine is suspended.
+            readable = [key.fd for key, _ in selector.select(min(left, 1))]
+            if woken in readable:
+                os.read(woken, 4096)
+            if orders in readable:
+                later = receive(orders)
+                assert isinstance(later, float)
+                deadline = later
+            elif left <= 0:
+                return
+
+
+def main(orders: int, reports: int) -> None:
+    """Run the watchdog. It has inherited the descriptors, the signal mask and the ignored signals for the command."""
+    mask = signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
+    ignored = {number for number in (signal.SIGINT, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
+    parent, has_descendants = os.getppid(), adopt_orphans()
+    for pipe in orders, reports:
+        os.set_inheritable(pipe, False)
+    (woken, wake), lifeline = os.pipe(), os.pipe()
+    os.set_blocking(wake, False)
+    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    send(reports, ("ready", 0))
+    try:
+        order = receive(orders)
+    except EOFError:
+        return
+    assert isinstance(order, list)
+    words, variables, takes_terminal, deadline = order
+    path, *command = map(bytes.fromhex, words)
+    environment = {bytes.fromhex(name): bytes.fromhex(value) for name, value in variables.items()}
+    if not (pid := os.fork()):
+        try:
+            os.setpgid(0, 0)
+            _die_with_watchdog(lifeline)
+            send(reports, ("started", os.getpid()))
+            if takes_terminal:
+                give_terminal(os.getpid())
+            for number in signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ:  # the ones that were changed
+                signal.signal(number, signal.SIG_IGN if number in ignored else signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            while time.clock_gettime(CLOCK) >= deadline:  # too late to start: the watchdog is about to kill this child
+                signal.pause()
+            _execute(path, command, environment)
+        except (OSError, ValueError) as error:  # the latter for an empty name
+            send(reports, ("failed", getattr(error, "errno", errno.ENOENT)))
+        finally:
+            os._exit(127)
+    try:
+        _watch(orders, reports, woken, pid, deadline, parent)
+    finally:
+        if has_descendants:
+            kill_descendants()
+        else:
+            with suppress(OSError):  # the command may not have made its group yet
+                os.setpgid(pid, pid)
+            kill(-pid, signal.SIGKILL)
+            with suppress(ChildProcessError):
+                os.waitpid(pid, 0)
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
