@@ -2,6 +2,7 @@
 # secrets.sh DIRECTORY NAME...
 # Makes what the nodes of a cluster trust each other by: an authority (ca.pem, ca.key), a certificate for each NAME, under
 # which the other nodes reach it (NAME.pem, NAME.key), and a token for HTTP (token). What is there already stays.
+# A NAME is a host name or an IP address, without a port.
 set -eu
 fail() {
     echo "$0: $1" >&2
@@ -21,8 +22,9 @@ if [ ! -s ca.pem ]; then
 fi
 for name; do
     if [ ! -s "$name.pem" ]; then
+        case "$name" in *:*) kind=IP ;; *[!0-9.]*) kind=DNS ;; *) kind=IP ;; esac
         openssl req -new $key -subj "/CN=$name" -keyout "$name.key" -out "$name.request"
-        printf '%s\n' "subjectAltName=DNS:$name" "extendedKeyUsage=serverAuth,clientAuth" "keyUsage=digitalSignature" \
+        printf '%s\n' "subjectAltName=$kind:$name" "extendedKeyUsage=serverAuth,clientAuth" "keyUsage=digitalSignature" \
             "basicConstraints=CA:FALSE" "subjectKeyIdentifier=hash" "authorityKeyIdentifier=keyid" > "$name.extensions"
         openssl x509 -req -in "$name.request" -CA ca.pem -CAkey ca.key -CAcreateserial -days 825 \
             -extfile "$name.extensions" -out "$name.pem"

@@ -105,6 +105,15 @@ def test_a_certificate_after_the_key_was_away(tmp_path: Path) -> None:
     assert (tmp_path / "second.pem").read_text().startswith("-----BEGIN CERTIFICATE")
 
 
+@pytest.mark.parametrize(("name", "check"), [("10.0.0.1", "ip"), ("fd00::1", "ip"), ("1.example", "hostname")])
+def test_a_certificate_is_valid_for_its_name_or_address(tmp_path: Path, name: str, check: str) -> None:
+    """An address with a port is refused."""
+    assert make_secrets(tmp_path, name).returncode == 0
+    verify = ["openssl", "verify", "-CAfile", "ca.pem", f"-verify_{check}", name, f"{name}.pem"]
+    assert subprocess.run(verify, cwd=tmp_path, capture_output=True).returncode == 0
+    assert make_secrets(tmp_path, "10.0.0.1:7000").returncode != 0
+
+
 @pytest.mark.parametrize("gone", ["ca.pem", "node.key"])
 def test_half_a_pair_is_not_replaced(tmp_path: Path, gone: str) -> None:
     """secrets.sh never overwrites the authority's key, and doesn't report success for a certificate without its key."""
