@@ -2,8 +2,9 @@
 
 The sdist is built into `dist/`, and the wheel is built from it. The wheel contains exactly the package's files of this
 tree, so the results of the whole test suite apply to it, too. It is installed for each supported version of Python,
-with the newest allowed dependencies, and once with the oldest, including those of all extras. Then a short suite tests
-the installed package. The wheel is also built from the files that the container image's build gets.
+with the newest allowed dependencies, and once with the oldest, including those of all extras. It is also installed for
+the system's own Python. Then a short suite tests the installed package. The wheel is also built from the files that the
+container image's build gets.
 """
 
 from __future__ import annotations
@@ -30,13 +31,17 @@ SETS = [("3.11", "lowest-direct"), *((f"3.{minor}", "highest") for minor in rang
 """The versions of Python to test, and which versions of the dependencies to install, in `uv`'s words. "t" is the build
 without the GIL."""
 
+SYSTEM_PYTHON = "/usr/bin/python3"
+"""A distribution keeps an early patch release for years, with bugs that the newest one lacks. Debian 12 has 3.11.2."""
+
 SUITE = [
     "tests/aio/test_async_dict.py",
     "tests/node/test_cluster.py::test_restart_of_all",
     "tests/http/test_serve.py::test_the_exercise",
     "tests/protocol/test_messages.py",
+    "tests/command/test_patterns.py",
 ]
-"""Single nodes, clusters, coroutines, HTTP served by the command, and messages that a node must refuse."""
+"""Single nodes, clusters, coroutines, HTTP served by the command, messages that a node must refuse, and parsers."""
 
 ADAPTERS = [
     "tests/contrib/test_promises.py",
@@ -57,7 +62,8 @@ def main() -> int:
     check_sdist(sdist)
     check_container_build()
     print(f"{wheel.name}, {sdist.name}: contents and metadata are right")
-    return max([attempt(version, resolution, wheel) for version, resolution in SETS])
+    sets = [(version, find_python(version), resolution) for version, resolution in SETS]
+    return max([attempt(*each, wheel) for each in [*sets, ("of the system", find_system_python(), "highest")]])
 
 
 def run(*command: str | Path) -> None:
@@ -128,10 +134,9 @@ def check_container_build() -> None:
         check_wheel(next(Path(folder).glob("*.whl")))
 
 
-def attempt(version: str, resolution: str, wheel: Path) -> int:
+def attempt(version: str, python: Path | None, resolution: str, wheel: Path) -> int:
     """Install the wheel and its dependencies for a version of Python, and run the short suite. Returns the exit
     status."""
-    python = find_python(version)
     if python is None:
         print(f"skipped: Python {version} is not on this machine")
         return 0
@@ -160,6 +165,13 @@ def attempt(version: str, resolution: str, wheel: Path) -> int:
 
 def uv(*arguments: str | Path) -> None:
     run(BIN / "uv", *arguments)
+
+
+def find_system_python() -> Path | None:
+    """Find the system's own Python, unless it is too old."""
+    asked = [SYSTEM_PYTHON, "-c", "import sys; sys.exit(sys.version_info < (3, 11))"]
+    is_supported = os.path.exists(SYSTEM_PYTHON) and subprocess.run(asked, check=False).returncode == 0
+    return Path(SYSTEM_PYTHON) if is_supported else None
 
 
 def find_python(version: str) -> Path | None:

@@ -38,7 +38,7 @@ _BY_SUFFIX = {
 }  # fmt: skip
 """The formats that are not supported."""
 
-_COMMENTS = r"(?:\s++|[#;!][^\n]*+)*+"
+_COMMENTS = r"(?>\s++|[#;!][^\n]*+)*+"
 _BARE_VALUE = r"[=:][ \t]*+[^\s\"'\[{]"
 _BY_CONTENT = {
     _XML: re.compile(r"\s*+<[?!\w]"),
@@ -64,7 +64,7 @@ _TYPICAL_TOML = re.compile(r"""^(?:[^\n=#]*+(?<=[ \t])=[ \t]*+["'\[{]|\[\[)""", 
 _RESPELLED = re.compile(r"^[^\n=#]*+=[ \t]*+(?:\+\d|-?\d++\.\d{2,}+(?<=0)(?![\w.]))", re.MULTILINE)
 """A value that changes if it is taken for a number, such as the phone number +4930123 or the version 3.10."""
 
-_PLAIN_LINE = r"[ \t]*+(?:\#[^\n]*+|\[[\w-]++\]|[\w-]++[ \t]*+=[ \t]*+(?:true|false|0|-?[1-9]\d*+%s))?+[ \t]*+$"
+_PLAIN_LINE = r"[ \t]*+(?>\#[^\n]*+|\[[\w-]++\]|[\w-]++[ \t]*+=[ \t]*+(?:true|false|0|-?[1-9]\d*+%s))?+[ \t]*+$"
 _NOT_PLAIN = {
     _INI: re.compile("^(?!" + _PLAIN_LINE % r"""|"[^"\\\n]*+"|'[^'\n]*+'""" + ")", re.MULTILINE),
     _PROPERTIES: re.compile("^(?!" + _PLAIN_LINE % "" + ")", re.MULTILINE),

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from replidict.command.formats.source import FileEntry, InvalidFile
 from replidict.errors import brief
 
-_IGNORED = re.compile(r"(?:[\s\ufeff]++|#[^\n]*+)++")
+_IGNORED = re.compile(r"(?>[\s\ufeff]++|#[^\n]*+)++")
 _NAME = re.compile(r"(?:export[ \t]++(?!=))?([\w./-]++)[ \t]*+=")
 _VALUE = re.compile(
     r"""[ \t]*+'(?P<single>[^']*+)'
-      | [ \t]*+"(?P<double>(?:[^"\\]++|\\.)*+)"
-      | (?![ \t]*+['"])(?P<bare>(?:[^ \t\n]++|[ \t]++(?![#\n]))*+)""",
+      | [ \t]*+"(?P<double>(?>[^"\\]++|\\.)*+)"
+      | (?![ \t]*+['"])(?P<bare>(?>[^ \t\n]++|[ \t]++(?![#\n]))*+)""",
     re.VERBOSE | re.DOTALL,
 )
 _END_OF_LINE = re.compile(r"[ \t]*+(?:#[^\n]*+)?(?:\n|\Z)")

@@ -19,7 +19,7 @@ _parser = json.JSONDecoder(object_pairs_hook=unique_members, parse_float=exact_f
 
 # The possessive quantifiers (`++`, `*+`) need no memory for backtracking. The closing quote is optional, so that a
 # string that is cut off is scanned only once.
-_STRING = r'"(?:[^"\\]++|\\.)*+"?'
+_STRING = r'"(?>[^"\\]++|\\.)*+"?'
 _TRAILING_COMMA = re.compile(r",(?=\s*+[}\]])")
 _STRING_OR_COMMA = re.compile(rf"{_STRING}|({_TRAILING_COMMA.pattern})", re.DOTALL)
 _MEMBER = re.compile(rf"({_STRING})\s*(:?)|[{{}}]", re.DOTALL)

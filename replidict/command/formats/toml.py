@@ -13,12 +13,12 @@ from replidict.command.output import shortened
 from replidict.machine.decoding import MAX_DEPTH
 
 # Closing quotes are optional, so that a string that is cut off is scanned only once.
-_PART = r"""(?:[\w+-]++|"(?:[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?)"""
+_PART = r"""(?:[\w+-]++|"(?>[^"\\\n]++|\\.)*+"?|'[^'\n]*+'?)"""
 _TOKEN = re.compile(
     rf"""(?P<comment>\#[^\n]*+) | (?P<open>[\[{{]) | (?P<close>[\]}}])
-      | "{{3}}(?:[^"\\]++|\\.|"(?!"{{2}}))*+"{{0,5}}
-      | '{{3}}(?:[^']++|'(?!'{{2}}))*+'{{0,5}}
-      | {_PART}(?:[ \t]*+\.[ \t]*+{_PART}){{0,{MAX_DEPTH}}}+(?P<too_deep>[ \t]*+\.[ \t]*+{_PART})?""",
+      | "{{3}}(?>[^"\\]++|\\.|"(?!"{{2}}))*+"{{0,5}}
+      | '{{3}}(?>[^']++|'(?!'{{2}}))*+'{{0,5}}
+      | {_PART}(?>[ \t]*+\.[ \t]*+{_PART}){{0,{MAX_DEPTH}}}+(?P<too_deep>[ \t]*+\.[ \t]*+{_PART})?""",
     re.VERBOSE | re.DOTALL,
 )
 """Matches a comment, a bracket, a multi-line string, or a dotted name. Numbers and other strings count as names."""
