@@ -177,6 +177,10 @@ class Status:
     """None for a member. Until a node with `discover` has founded or joined a cluster, this text says what it is
     waiting for. Meanwhile it is a follower without a leader or peers, and its `cluster_id` is empty."""
 
+    level_waits_for: str | None = None
+    """None if the cluster has the feature level of this release. During an upgrade, this text says which member or
+    program holds the level back, and what to do about it."""
+
 
 @dataclass(frozen=True)
 class LockInfo:

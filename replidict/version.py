@@ -28,3 +28,11 @@ OLDEST = Release(4, "0.4.0")
 def release_of(level: int | None, version: str) -> Release:
     """Return the release of a program that has introduced itself. Programs before 0.5.0 send no level."""
     return Release(level or EARLIER_LEVELS.get(version, EARLIER_LEVELS["0.4.0"]), version)
+
+
+def level_too_low(needed: int, current: int, why: str) -> str:
+    """Return the error message for a write that needs a higher feature level than the cluster has."""
+    return (
+        f"this write needs feature level {needed}, and the cluster has level {current}, because {why}. It is not "
+        "applied and never will be. The level rises by itself once every member and program knows the higher one"
+    )

@@ -70,6 +70,7 @@ def status(client: Client, as_json: bool) -> None:
         *([("voter count", found.voter_count)] if found.voter_count else []),
         *([("standbys", ", ".join(found.standbys) or None)] if found.voter_count else []),
         ("features", f"level {found.feature_level}"),
+        *([("", f"not higher yet, because {found.level_waits_for}")] if found.level_waits_for else []),
         ("digest", f"{found.digest} at log entry {found.digest_index}" if found.digest else None),
         *([("", f"{found.differing} other members have a different one")] if found.differing else []),
         ("used by", ", ".join(f"process {pid}" for pid in found.attached) or None),

@@ -12,17 +12,27 @@ Rules:
    release does not support that level. So no node gets an entry that it would misread, even if it was downgraded
    after it had answered the leader.
 4. A write that needs a higher level waits only if the level may rise soon. Otherwise it fails at once, with an error
-   that names the members that hold the level back.
+   that says what holds the level back.
+5. Attached and connected programs read the log, too. So a member *holds* the level while it serves a program of the
+   previous release, and tells its peers. The leader raises the level only if every member has reported on its current
+   connection that it does not.
+6. Such a program may be between two nodes. So a member also holds the level for `PROGRAMS_WAIT` seconds after it last
+   served one, was connected to a member that might, or was started. A node that starts with an empty log has no
+   programs to wait for, and neither has one that serves none.
 """
 
 from __future__ import annotations
 
+import logging
+from math import inf
+
 from replidict.machine import commands as cmd
+from replidict.options import NO_NETWORK
 from replidict.raft.engine import Engine
 from replidict.raft.state import Peer
 from replidict.runtime.logging_thread import Logger
 from replidict.transport.process_connections import CONNECT_LEVEL
-from replidict.version import OLDEST, THIS, Release
+from replidict.version import OLDEST, THIS, Release, level_too_low
 
 logger = Logger(__name__)
 
@@ -30,11 +40,18 @@ LEVEL_WAIT_TIMEOUTS = 4
 """How long a write waits for a higher level after a member has connected or a new term has begun, in election
 timeouts."""
 
+PROGRAMS_WAIT = 15.0
+"""How long programs of the previous release have to reconnect, in seconds (rule 6)."""
+
+NAMED_MAX = 3
+"""How many programs a message names."""
+
 
 class FeatureLevel:
-    """The feature level, as seen by one node. `meet` and `step` are for the node's thread."""
+    """The feature level, as seen by one node. `meet`, `serve` and `step` are for the node's thread."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, serves_programs: bool) -> None:
+        """`serves_programs` says whether programs can attach or connect to this node."""
         self.release = THIS
         self._engine = engine
         self.marked = 1
@@ -42,12 +59,33 @@ class FeatureLevel:
         older releases must be disconnected before anything is sent."""
         self._proposed = (0, 0)  # (term, level)
         self._term = 0
-        self._last_change_at = engine.clock()  # when a member connected, or a new term began
+        self._last_change_at = engine.clock()  # when a member connected, a new term began, or a hold ended
+        self._serves_programs = serves_programs
+        self._old_programs: dict[str, list[str]] = {}
+        self._held_until = engine.clock() + PROGRAMS_WAIT if serves_programs and engine.log.last_index else -inf
+        self._logged = ""
+        engine.links.hold_level(self._own_hold())
 
     @property
     def current(self) -> int:
         """The cluster's feature level, as of the last log entry that this node has applied."""
         return self._engine.machine.level
+
+    @property
+    def waits_for(self) -> str | None:
+        """Why the cluster has not reached the level of this release, or None if it has. Thread-safe."""
+        return self.obstacle(self.release.level) if self.current < self.release.level else None
+
+    def serve(self, kind: str, old_programs: list[str]) -> None:
+        """Record the names of all programs of one kind that use this node and run the previous release (rule 5)."""
+        if old_programs != self._old_programs.get(kind, []):
+            self._old_programs[kind] = old_programs
+            self._held_until = self._engine.clock() + PROGRAMS_WAIT
+            self._engine.needs_full_step = True
+
+    def next_deadline(self) -> float:
+        """Return when this node's hold may end."""
+        return self._held_until if self._engine.links.level_hold and not self._programs() else inf
 
     def meet(self, address: str, release: Release) -> str | None:
         """Record the release of an authenticated node. Returns why the node is refused (rule 3), or None if it is
@@ -75,8 +113,50 @@ class FeatureLevel:
         self._disconnect_older()  # in every step, because a node with an older release may have connected
         if engine.state.term != self._term:
             self._term, self._last_change_at = engine.state.term, engine.clock()
-        if engine.state.is_leader and engine.machine.level < self.release.level:
+        if engine.machine.level >= self.release.level:
+            engine.links.hold_level("")
+            return
+        if self._serves_programs and any(peer.connected for peer in self._older_than(self.release.level)):
+            self._held_until = engine.clock() + PROGRAMS_WAIT
+        engine.links.hold_level(self._own_hold())
+        self._log_blocker()
+        if engine.state.is_leader:
             self._raise()
+
+    def _programs(self) -> list[str]:
+        return [name for names in self._old_programs.values() for name in names]
+
+    def _own_hold(self) -> str:
+        """Return why this node holds the level (rules 5 and 6), or an empty str if it doesn't."""
+        engine = self._engine
+        if engine.store.format.level >= self.release.level:
+            return ""  # too late: the entry that raises the level is in the log, or the node was restored
+        if programs := self._programs():
+            more = f" and {len(programs) - NAMED_MAX} more" if len(programs) > NAMED_MAX else ""
+            named = ", ".join(programs[:NAMED_MAX]) + more
+            return f"serves programs that run replidict {OLDEST.version} ({named}): upgrade and restart them"
+        if engine.clock() < self._held_until:
+            return (
+                f"waits until it has run for {PROGRAMS_WAIT:g} s without a program of replidict {OLDEST.version}, in "
+                "case one reconnects: keep it running"
+            )
+        return ""
+
+    def _holds(self) -> list[str]:
+        """Return what each member that holds the level says, as far as this node knows. Thread-safe."""
+        engine = self._engine
+        said = {peer.address: report.level_hold for peer in list(engine.peers.values()) if (report := peer.report)}
+        said["this node" if engine.address == NO_NETWORK else engine.address] = engine.links.level_hold
+        return [f"{address} {why}" for address, why in sorted(said.items()) if why]
+
+    def _log_blocker(self) -> None:
+        engine, level = self._engine, self.release.level
+        blocker = self._blocker(level)
+        if blocker != self._logged:
+            self._logged, self._last_change_at = blocker, engine.clock()
+            if blocker:
+                severity = logging.WARNING if self._programs() else logging.INFO
+                logger.log(severity, "%s: feature level %d waits, because %s", engine.address, level, blocker)
 
     def _disconnect_older(self) -> None:
         engine = self._engine
@@ -93,7 +173,8 @@ class FeatureLevel:
         peers = engine.peers.values()
         level = OLDEST.level
         just_founded = engine.store.log.last_index <= 1  # the log has only this leader's first entry
-        if all(peer.connected and (just_founded or engine.replication.rounds.answered.get(peer, 0)) for peer in peers):
+        answered = engine.replication.rounds.answered
+        if all(peer.report and (just_founded or answered.get(peer, 0)) for peer in peers) and not self._holds():
             level = min([self.release.level, *(_known(peer).level for peer in peers)])
         if level > engine.machine.level and self._proposed < (engine.state.term, level):
             self._proposed = (engine.state.term, level)
@@ -112,28 +193,29 @@ class FeatureLevel:
             self._engine.clock()
             < self._last_change_at + LEVEL_WAIT_TIMEOUTS * self._engine.state.options.election_timeout
         )
-        return None if may_rise and not self._older_than(needed) else self.why_not(needed)
+        return None if may_rise and not self._blocker(needed) else self.why_not(needed)
 
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level. Thread-safe."""
-        return (
-            f"this write needs feature level {needed}, and the cluster has level {self.current}, because "
-            f"{self.obstacle(needed)}. It is not applied and never will be. The level rises by itself once every "
-            "member knows the higher one"
-        )
+        return level_too_low(needed, self.current, self.obstacle(needed))
 
     def obstacle(self, needed: int) -> str:
         """Return why the cluster has not reached this level, and what to do about it. Thread-safe."""
-        old = self._older_than(needed)
         absent = sorted(peer.address for peer in self._engine.peers.values() if not peer.connected)
         if not self._engine.store.identity.cluster_id:
             return "this node is not a member of a cluster yet: see its log"
-        if old:
-            who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
-            return f"{who}: upgrade replidict there"
+        if blocker := self._blocker(needed):
+            return blocker
         if absent:
             return f"{', '.join(absent)} can't be reached, so its release is unknown: start it, or remove it"
         return "its leader has not raised it yet: try again"
+
+    def _blocker(self, needed: int) -> str:
+        """Return what is known to keep the cluster below this level for more than a moment, or an empty str."""
+        if old := self._older_than(needed):
+            who = " and ".join(f"{peer.address} runs replidict {_known(peer).version}" for peer in old)
+            return f"{who}: upgrade replidict there"
+        return "; ".join(self._holds()) if needed > OLDEST.level else ""
 
     def _older_than(self, needed: int) -> list[Peer]:
         peers = sorted(self._engine.peers.values(), key=lambda peer: peer.address)

@@ -73,19 +73,21 @@ class RaftNode(DictCopy, EngineListener):
         codec: Codec,
         wake: Callable[[], None],
         boot_id: str | None = None,
+        serves_programs: bool = False,
         **arguments: Unpack[EngineArguments],
     ) -> None:
         """Load the state from the store. Raises `StorageError` if that fails. After any exception, the caller must
         close the store.
 
         `boot_id` identifies the clock in `arguments` across restarts (see `operating_system.boot_id`).
+        `serves_programs` says whether other processes can attach or connect.
         """
         self.store, options = store, arguments["options"]
         machine = StateMachine(codec, options.history_entries)
         store.load_into(machine)
         store.finish_edits()
         self.engine = Engine(listener=self, store=store, machine=machine, **arguments)
-        self.feature_level = FeatureLevel(self.engine)
+        self.feature_level = FeatureLevel(self.engine, serves_programs)
         super().__init__(machine, self.engine, self.feature_level, options, wake)
         self._last_run = LastRun(store, arguments["snapshot_directory"], boot_id, self.engine.clock)
         self.cluster_clock = ClockKeeper(self.engine, machine, self._last_run)
@@ -297,6 +299,7 @@ class RaftNode(DictCopy, EngineListener):
                 engine.timers_due(),
                 self.cluster_clock.next_deadline(),
                 self.reads.next_deadline(),
+                self.feature_level.next_deadline(),
                 self.scrubber.next_deadline(),
                 self.shrinker.next_deadline(),
             )
@@ -419,6 +422,7 @@ class RaftNode(DictCopy, EngineListener):
             log_entries=len(store.log),
             log_bytes=store.log.bytes,
             feature_level=self.feature_level.current,
+            level_waits_for=self.feature_level.waits_for,
             watchers=self.history.watchers,
             leases=len(self.machine.coordination.leases.open),
             locks=self.machine.coordination.locks.holders,

@@ -449,8 +449,7 @@ class JobDetails(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
 
 class EncodedEntry(msgspec.Struct, frozen=True, array_like=True):
     """A key and its value. `value` is None if the key was removed while the keys were being listed. `ttl` is the number
-    of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job.
-    A node of a release before 0.4.0 ignores that field."""
+    of seconds until the key expires, or None if it doesn't. `job` is None unless the entry is a job."""
 
     key: bytes
     value: bytes | None

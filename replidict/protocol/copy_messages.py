@@ -231,7 +231,7 @@ class Attached(_AttachMessage, frozen=True, tag=1):
     alone: bool = False
     """Whether the node founded its cluster alone, and no other node has ever been a member."""
     security: SecuritySettings | None = None
-    """The security settings with which the node runs. None if the node's release is older than 0.4.0."""
+    """The security settings with which the node runs."""
     wants_codec: bool = False
     """Whether a program with a custom codec should send `OfferCodec`."""
     wants_discover: bool = False

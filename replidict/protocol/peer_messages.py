@@ -152,7 +152,6 @@ class AppendReply(_Message, frozen=True, tag=4):
     disk_full: bool = False
     """Whether the sender's disk has no room for more values."""
     fitness: Fitness | None = None
-    """Not sent by releases before 0.4.0."""
 
 
 class TimeoutNow(_Message, frozen=True, tag=5):
@@ -246,10 +245,10 @@ class MembersAre(_Message, frozen=True, tag=15):
     node_ids: NodeIds
     readers: Names
     election_timeout: Seconds = 0.0
-    """How long the sender refuses to vote after hearing from the leader, in seconds. Not sent by release 0.2.0."""
+    """How long the sender refuses to vote after hearing from the leader, in seconds."""
     autopilot: AutopilotState | None = None
-    """Releases before 0.4.0 send neither this field nor the following ones, which describe the sender."""
     node_id: Name = ""
+    """This field and the following ones describe the sender."""
     voter_count: Number = 0
     """The value that the sender was started with, or 0 if it was started without `discover`."""
     voter: bool = True
@@ -321,7 +320,7 @@ class MembersReply(_Message, frozen=True, tag=19):
     digests: Annotated[dict[Name, DigestAt], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
     """The most recent digest from each member."""
     links_down: Annotated[dict[Name, Names], msgspec.Meta(max_length=MEMBERS_MAX)] = {}
-    """For each member, the members to which it has no connection. Not sent by releases before 0.4.0."""
+    """For each member, the members to which it has no connection."""
 
 
 class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -329,7 +328,7 @@ class Process(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     node_id: Name
     process_id: Name = ""
-    """Sorts by the time at which the node was opened. Empty for releases before 0.4.0."""
+    """Sorts by the time at which the node was opened."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -344,13 +343,15 @@ Processes = Annotated[list[Process], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class LinksAre(_Message, frozen=True, tag=20):
-    """The sender's connections (see `raft.links`). Never sent to releases before 0.4.0."""
+    """The sender's connections (see `raft.links`)."""
 
     leader: Name | None
     links: Annotated[dict[Name, Link], msgspec.Meta(max_length=MEMBERS_MAX)]
     """The members to which the sender is connected, by address."""
     refused: Annotated[dict[Name, Processes], msgspec.Meta(max_length=MEMBERS_MAX)]
     """The processes that the sender has refused because their member was already connected, by address."""
+    level_hold: Why = ""
+    """Why the sender holds the feature level, as a sentence without its subject. Not sent by release 0.4.0."""
 
 
 Message = (

@@ -16,8 +16,6 @@ Rules:
 4. If members that could not reach each other have accepted different processes, the process that most other members
    are connected to wins. If there is none, the older one wins. The loser is disconnected, and then treated as in rule
    3. If members disagree about the winner, both processes may stop, which is safe.
-5. Processes of releases before 0.4.0 have no id. Rule 1 protects the connections of this node from them, too, but they
-   never stop, and they accept any process themselves.
 """
 
 from __future__ import annotations

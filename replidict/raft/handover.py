@@ -4,8 +4,8 @@ Every write goes through the leader, so a leader with a busy interpreter or a sl
 
 Rules:
 
-1. Each follower tells the leader its `Fitness` with every acknowledgement. Release 0.3.0 doesn't, so its nodes are
-   never chosen. Nor are nodes that lag behind, are closing, have a full disk or reach fewer members than the leader.
+1. Each follower tells the leader its `Fitness` with every acknowledgement. Nodes that lag behind, are closing, have a
+   full disk or reach fewer members than the leader are never chosen.
 2. Priority 0 beats speed, and speed beats the other priorities (see `choose`).
 3. The reason for a transfer must hold for `STEADY` seconds, except that a leader with priority 0 hands over at once. A
    slow disk must still be slow in a commit after that time, because an idle node has only old measurements.

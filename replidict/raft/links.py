@@ -2,8 +2,8 @@
 
 Rules:
 
-1. A node sends a new report (`LinksAre`) to its peers whenever its connections or its leader change. Releases before
-   0.4.0 don't know this message, so they get none.
+1. A node sends a new report (`LinksAre`) to its peers whenever its connections, its leader or its hold on the
+   feature level change (see `node.feature_level`).
 2. A peer's report counts only while that peer is connected. So no report outlives the link that it describes by much
    more than the silence timeout.
 3. The reports explain failures, and find second processes (see `raft.duplicates`). Raft itself doesn't use them.
@@ -23,7 +23,15 @@ class Links:
         self._state, self._outbox = state, outbox
         self.changed = False
         """Set when the report may differ from the one that a peer was sent."""
+        self.level_hold = ""
+        """Why this node holds the feature level, or an empty str if it doesn't."""
         self._reported_leader: str | None = None
+
+    def hold_level(self, why: str) -> None:
+        """Set `level_hold`, and tell the peers at once if it has changed."""
+        if why != self.level_hold:
+            self.level_hold, self.changed = why, True
+            self.tick()
 
     def on_links_are(self, peer: Peer, message: LinksAre) -> None:
         """Keep a peer's report."""
@@ -41,9 +49,10 @@ class Links:
             leader=state.leader,
             links={peer.address: Link(peer.process, peer.outlived) for peer in peers if peer.connected},
             refused={peer.address: peer.refused for peer in peers if peer.refused},
+            level_hold=self.level_hold,
         )
         for peer in peers:
-            if peer.connected and peer.process.process_id and peer.report_sent != report:
+            if peer.connected and peer.report_sent != report:
                 if self._outbox.send(peer, report):
                     peer.report_sent = report
                 else:

@@ -14,8 +14,8 @@ Rules:
 4. If the leader's term or role changes, pending reads get no index. Their callers retry until they time out.
 5. With a lease (6.4.1), no new round is needed while the last one is recent: voters that answered it ignore candidates
    for an election timeout, so no other leader can have been elected. Timeouts can differ between nodes while the option
-   is being changed, so the leader uses the shortest one among the voters that have ever connected. Release 0.2.0
-   doesn't report its timeout, so there is no lease while any voter runs it. A voter that restarts with a shorter
+   is being changed, so the leader uses the shortest one among the voters that have ever connected. There is no
+   lease while the timeout of one of them is unknown. A voter that restarts with a shorter
    timeout uses it immediately, even before the leader knows of the change.
 6. From each `AppendEntries`, a follower can work out how recent its copy is, by the follower's own clock.
 """

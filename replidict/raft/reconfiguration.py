@@ -201,7 +201,7 @@ class Reconfiguration:
 
     def _make(self, change: Change, answer: Answer) -> None:
         state = self._state
-        if change.address is not None:  # nodes of release 0.2.0 forward the address as the user spelled it
+        if change.address is not None:  # a member that began with release 0.2.0 may be known by another spelling
             change = msgspec.structs.replace(change, address=state.members.named(change.address))
         if (why := self._not_now()) is not None:
             answer("later", why)

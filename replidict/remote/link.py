@@ -29,6 +29,7 @@ from replidict.runtime.threads import Latch
 from replidict.runtime.watchdog import Stuck
 from replidict.status import Status
 from replidict.transport.framing import FrameConnection, WireError
+from replidict.version import LEVEL, OLDEST, level_too_low
 
 Decoded = TypeVar("Decoded")
 
@@ -274,13 +275,25 @@ class ReportedCluster:
         """Return why a write that needs a higher feature level must be refused, or None if the cluster may soon reach
         that level."""
         last_status = self._link.last_status
-        return last_status.too_high if last_status is not None and last_status.final else None
+        if last_status is None or last_status.status.feature_level >= needed:
+            return None
+        return self.why_not(needed) if last_status.final or not last_status.too_high else None
 
     def why_not(self, needed: int) -> str:
         """Return the error message for a write that needs a higher level than the cluster has."""
         last_status = self._link.last_status
         known = last_status.too_high if last_status is not None else ""
-        return known or "the process that runs the node does not know this kind of write: give it this release, too"
+        return known or level_too_low(needed, self.current, self.waits_for or "this process has not caught up yet")
+
+    @property
+    def waits_for(self) -> str | None:
+        """Why the cluster has not reached the level of this release, or None if it has or no node has reported yet."""
+        status = self._link.known_status
+        if self._link.last_status is None or max(self.current, status.feature_level) >= LEVEL:
+            return None
+        # A node of the previous release knows no higher level, so it gives no reason.
+        older = f"{status.address or 'the node'} runs replidict {OLDEST.version}: upgrade replidict there"
+        return status.level_waits_for or older
 
     def now(self) -> int:
         """Return the cluster's time in milliseconds."""

@@ -41,6 +41,7 @@ class RemoteCopy(DictCopy):
     `restart_after_fork`."""
 
     link: NodeLink
+    feature_level: ReportedCluster
 
     def __init__(
         self, codec: Codec, options: Options, wake: Callable[[], None], link: Callable[[StateMachine], NodeLink]
@@ -96,7 +97,7 @@ class RemoteCopy(DictCopy):
     @override
     def status(self) -> Status:
         reported, machine = self.link.known_status, self.machine
-        changed: dict[str, Any] = {"gil_wait": self.gil.wait}
+        changed: dict[str, Any] = {"gil_wait": self.gil.wait, "level_waits_for": self.feature_level.waits_for}
         if not self.link.accepted or self.failure is not None:
             changed |= {"is_leader": False, "leader": None, "connected": ()}
         if self.failure is not None:

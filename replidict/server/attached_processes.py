@@ -86,8 +86,6 @@ class _Process(Subscriber):
     def __init__(self, pid: int | None) -> None:
         super().__init__()
         self.pid = pid
-        self.accepted = False
-        """Whether `Attached` was sent to the process."""
         self.attached = 0
         """The order in which the process attached, counting from 1. It is 0 while the process is connected but has not
         used the dict yet."""
@@ -99,6 +97,11 @@ class _Process(Subscriber):
         self.leases: set[int] = set()
         """The leases that the process may hold (rule 1)."""
         self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
+
+    @property
+    @override
+    def name(self) -> str:
+        return f"process {self.pid}"
 
     def note_leases(self, batch: cmd.Batch) -> None:
         """Track the leases that this batch opens or ends. Forget those that the process has confirmed as ended."""
@@ -235,6 +238,7 @@ class AttachedProcesses(CopyFeed[_Process]):
             )
         else:
             process.pid, process.accepted = process.pid or message.pid, True
+            self._note_releases()
             attached = msg.Attached(
                 cluster_id=identity.cluster_id,
                 node_id=identity.node_id,
@@ -285,6 +289,7 @@ class AttachedProcesses(CopyFeed[_Process]):
         gone = [fd for fd, process in self._processes.items() if process.connection.dead]
         for process in [self._processes.pop(fd) for fd in gone]:
             self._reported = None
+            self._note_releases()
             if process.attached:
                 why = process.connection.why
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)

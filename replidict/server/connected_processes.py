@@ -51,7 +51,12 @@ class _RemoteProcess(Subscriber):
 
     def __init__(self, connection: IncomingConnection) -> None:
         super().__init__()
-        self.connection, self.accepted = connection, False
+        self.connection = connection
+
+    @property
+    @override
+    def name(self) -> str:
+        return f"a process on {self.connection.remote}"
 
 
 def cluster_identity(node: RaftNode) -> str:
@@ -84,6 +89,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             process = self._processes.pop(key)
             process.rows = None
             if process.accepted:
+                self._note_releases()
                 address, connection = self._node.engine.address, process.connection
                 logger.info("%s: a process on %s has disconnected: %s", address, connection.remote, connection.why)
         self._feed([process for process in self._processes.values() if process.accepted])
@@ -115,6 +121,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
         self._send(process, msg.Connected(cluster_identity(self._node), address))
         self._pong(process, message.sent)
+        self._note_releases()
         self._request_full_step()
         logger.info("%s: a process on %s has connected", address, process.connection.remote)
 

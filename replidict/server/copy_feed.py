@@ -53,13 +53,15 @@ REQUESTS_MAX = 10_000
 """A process is disconnected if this many of its requests are unanswered, or their answers unread."""
 
 
-class Subscriber:
+class Subscriber(ABC):
     """A process that keeps a copy of the dict."""
 
     connection: FrameConnection
 
     def __init__(self) -> None:
         self.release = THIS
+        self.accepted = False
+        """Whether the process was told that it may use this node."""
         self.requests = self.unread_replies = 0
         self.oldest_state = 0
         """The process must not be sent a state from before this log index."""
@@ -78,6 +80,11 @@ class Subscriber:
         self.watchers = 0
         self.commands: deque[bytes] = deque()
         """Commands that can't be sent to the leader yet."""
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """What a message calls this process."""
 
 
 Served = TypeVar("Served", bound=Subscriber)
@@ -106,6 +113,11 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _request_full_step(self) -> None:
         self._node.engine.needs_full_step = True
+
+    def _note_releases(self) -> None:
+        """Tell the node which processes hold the feature level back. Call this when one is accepted or has gone."""
+        old = [each.name for each in self._processes.values() if each.accepted and each.release.level < LEVEL]
+        self._node.feature_level.serve(self._kind, old)
 
     # -- messages from processes --------------------------------------------------------------------------------------
 
@@ -217,7 +229,7 @@ class CopyFeed(ABC, Generic[Served]):
         peers = engine.peers.values()
         links = sum([peer.connections for peer in peers]), sum([peer.connected for peer in peers])
         state, full = engine.state, not engine.state.has_room()
-        unusual = engine.forwarding.frees_room, node.read_only
+        unusual = engine.forwarding.frees_room, node.read_only, node.feature_level.waits_for
         told = self._routes, state.role, state.leader, state.term, links, node.machine.level, full, unusual
         expired = node.machine.hidden_by if node.reads.ahead else 0
         if told == self._reported and now < self._report_at and expired in (0, self._expired):
@@ -353,8 +365,8 @@ class CopyFeed(ABC, Generic[Served]):
 def too_old(process: Subscriber) -> str:
     """Return the refusal for a process whose release can't read the cluster's log."""
     return (
-        f"this program has release {process.release.version} of replidict, and all members of the cluster have a later "
-        "one, whose log it can't read: upgrade it, too"
+        f"this program has release {process.release.version} of replidict, and the cluster has moved on to a later "
+        "one, whose log it can't read: upgrade it, too, and restart it"
     )
 
 

@@ -136,7 +136,8 @@ class NodeRunner(ThreadRunner):
             self.directory = directory
             cleanup.callback(directory.close)
             # Without a network or attached processes, nobody needs old log entries.
-            log_retain = 0 if security is None and not shared else options.log_retain
+            serves_programs = security is not None or shared
+            log_retain = options.log_retain if serves_programs else 0
             store = self._open_store(settings, join, log_retain, cleanup)
             network = NoTransport if security is None else _network(store, settings, security, cleanup)
             self.node = self.copy = RaftNode(
@@ -154,6 +155,7 @@ class NodeRunner(ThreadRunner):
                 node_id_at=None if security is None else partial(_node_id_at, security),
                 wake=self._wake,
                 boot_id=boot_id(),
+                serves_programs=serves_programs,
             )
             self.address, self.path = store.identity.address, directory.path
             self._check_founders(settings.founders)

@@ -85,7 +85,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 class DuplicateRefused(Refused, frozen=True, tag=4):
     """A refusal that stops the receiver for good (see `raft.duplicates`). An acceptor sends it instead of its `Proof`,
-    so in secret mode it has a `mac` of its own. Releases before 0.4.0 get a plain `Refused` instead."""
+    so in secret mode it has a `mac` of its own."""
 
     mac: _Bytes
 
@@ -552,7 +552,7 @@ class WireSession:
         text = printable(text)
         room = self.tag_bytes if self._send is not None else 0
         refusal = Refused(code, text)
-        if code == "duplicate" and self.peer is not None and self.peer.process_id:
+        if code == "duplicate":
             refusal = DuplicateRefused(code, text, self._refusal_macs[0])
         self.output.append(self.seal(frame(encode(refusal), room)))
         raise WireError(code, text)

@@ -163,7 +163,7 @@ def test_confirm_leader(term: int, answered: LeaderConfirmed, leader: str | None
         (0.91, 1.0, False, []),  # a lease is shorter than an election timeout, because clock rates differ
         (0.44, 0.5, False, [3]),
         (0.46, 0.5, False, []),  # a voter with a shorter `election_timeout` shortens the lease
-        (0.0, 0.0, False, []),  # a voter of release 0.2.0 doesn't report its timeout
+        (0.0, 0.0, False, []),  # a voter has not reported its timeout yet
         (0.89, None, False, [3]),  # a voter that was never connected has promised nothing
         (0.0, 1.0, True, []),  # a node that was told to start an election does not wait until the lease ends
     ],

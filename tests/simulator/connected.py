@@ -106,6 +106,7 @@ class Listeners:
         self.serving: dict[str, ConnectedProcesses] = {}
         self.ends: dict[str, list[SimulatedEnd]] = {address: [] for address in world.machines}
         for machine in world.machines.values():
+            machine.serves_programs = True
             machine.on_start.append(partial(self._started, machine))
             machine.on_end.append(partial(self._ended, machine))
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from replidict.protocol.peer_messages import AddMember, AppendEntries, Message
+import random
+
+from replidict.node.feature_level import PROGRAMS_WAIT
+from replidict.protocol import copy_messages as msg
+from replidict.protocol.peer_messages import AddMember, AppendEntries, LinksAre, Message, RemoveMember
 from replidict.storage.schema import level_of
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine
 from replidict.version import LEVEL, OLDEST, THIS
 from tests.simulator.checked_cluster import Cluster
+from tests.simulator.connected import Listeners, SimulatedEnd
 from tests.simulator.disk import disk_of
 from tests.simulator.member_scenarios import change
 from tests.simulator.scenarios import a_leader, until
@@ -111,3 +116,86 @@ def a_learner_that_has_not_answered(cluster: Cluster) -> None:
     cluster.loop.run_until(cluster.loop.now + 5)
     if engine.machine.level != OLDEST.level:
         raise Violation("levels", f"the level is {engine.machine.level}, and nobody knows what n4:7000 runs")
+
+
+# -- programs of the previous release ---------------------------------------------------------------------------------
+
+
+def _wait(cluster: Cluster, seconds: float) -> None:
+    cluster.loop.run_until(cluster.loop.now + seconds)
+
+
+def _old_program(listeners: Listeners, machine: Machine) -> SimulatedEnd:
+    """Connect a program of the previous release, which must never be sent away."""
+
+    def on_message(body: bytearray) -> None:
+        if isinstance(message := msg.decode_to_connected(body), msg.AttachRefused):
+            raise Violation("levels", f"{machine.address} sends a program away: {message.why}")
+
+    loop, rng = listeners.world.loop, random.Random(0)
+    end = SimulatedEnd(listeners.world, rng, "program", lambda: loop.now, lambda function: function())
+    end.listen(on_message, lambda: None)
+    listeners.connect(end, machine.address, rng)
+    end.send(msg.encode(msg.Connect(msg.VERSION, OLDEST.version, "", 0, False, 0.0)))
+    return end
+
+
+def _rises_without(cluster: Cluster, program: SimulatedEnd) -> None:
+    """The level stays while the program does, and then rises by itself."""
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    program.close()
+    running = [machine.node for machine in cluster.machines.values() if machine.node is not None]
+    until(cluster, lambda: all(node.machine.level == LEVEL for node in running), "raised", PROGRAMS_WAIT + 1)
+
+
+def an_old_program_stays(cluster: Cluster) -> None:
+    """The level waits for a program that a follower serves, and every member says so."""
+    listeners = Listeners(cluster)
+    _, second, third = _about_to_rise(cluster)
+    _wait(cluster, 1)
+    program = _old_program(listeners, second)
+    _install(third)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    for machine in cluster.machines.values():
+        assert machine.node is not None
+        if f"{second.address} serves programs" not in (said := str(machine.node.status().level_waits_for)):
+            raise Violation("levels", f"{machine.address} says that the level waits for {said}")
+    _rises_without(cluster, program)
+
+
+def an_old_program_is_between_two_nodes(cluster: Cluster) -> None:
+    """The level waits for a program that is slow to reconnect, after its connection broke or its node restarted."""
+    listeners = Listeners(cluster)
+    first, second, third = _about_to_rise(cluster)
+    _install(third)
+    _wait(cluster, PROGRAMS_WAIT - 2)
+    program = _old_program(listeners, second)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    program.close()
+    _wait(cluster, PROGRAMS_WAIT - 1)
+    _old_program(listeners, first)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    _install(first)
+    _wait(cluster, PROGRAMS_WAIT - 1)
+    _rises_without(cluster, _old_program(listeners, third))
+
+
+def a_hold_is_reported_late(cluster: Cluster) -> None:
+    """The level waits for a member that answers the leader, but whose report has not arrived."""
+    listeners = Listeners(cluster)
+    _, _, third = _about_to_rise(cluster)
+    cluster.network.filter = lambda sender, _, message: sender != third.address or not isinstance(message, LinksAre)
+    _install(third)
+    _wait(cluster, 5)
+    _old_program(listeners, third)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+
+
+def the_last_old_member_is_removed(cluster: Cluster) -> None:
+    """The level waits for the programs of an old member that is removed instead of being upgraded."""
+    listeners = Listeners(cluster)
+    first, second, third = _about_to_rise(cluster)
+    _wait(cluster, 2 * PROGRAMS_WAIT)
+    change(first, RemoveMember(third.address))
+    _wait(cluster, PROGRAMS_WAIT - 1)
+    _rises_without(cluster, _old_program(listeners, second))

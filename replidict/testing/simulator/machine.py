@@ -228,6 +228,8 @@ class Machine:
         self.disk = self._new_disk(beginning)
         self.release = THIS
         """The release of `replidict` that the node claims to run. A change takes effect at the next start."""
+        self.serves_programs = False
+        """Whether programs may connect to the node. A change takes effect at the next start."""
         self.leader_priority = 1
         """A change takes effect at the next start."""
         self.voter_count: int | None = None
@@ -358,6 +360,7 @@ class Machine:
                 wall_clock=lambda: self.time,
                 wake=self.wake,
                 boot_id=self.boot_id,
+                serves_programs=self.serves_programs,
             )
         except StorageError as error:
             raise Violation("restart", f"{self.address} can't start on what it wrote itself: {error}") from error

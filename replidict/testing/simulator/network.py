@@ -489,8 +489,7 @@ class SimulatedTransport(Transport):
             if live is connection:
                 self._engine.on_partial_message(address)
         elif kind == "duplicate":
-            if self.hello.process.process_id:  # older releases take this for an ordinary refusal
-                self._engine.on_duplicate(address)
+            self._engine.on_duplicate(address)
         elif kind in ("lost", "closed"):
             if live is connection:
                 self._lose(connection, node, kind)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from replidict.node import feature_level
+from replidict.protocol.peer_messages import LinksAre
 from replidict.raft.state import Peer
 from replidict.storage.schema import FileFormat
 from replidict.version import THIS, Release
@@ -73,3 +74,33 @@ def mark_the_file() -> Replacements:
         pass
 
     yield FileFormat, "upgrade_for", follow
+
+
+@mutant("feature levels", scenario=level_scenarios.an_old_program_stays)
+def wait_for_old_programs() -> Replacements:
+    """The level is raised while a member serves a program that can't read the log from then on."""
+    yield feature_level.FeatureLevel, "serve", lambda self, kind, old_programs: None
+
+
+@mutant("feature levels", scenario=level_scenarios.an_old_program_is_between_two_nodes)
+def let_old_programs_reconnect() -> Replacements:
+    """The level is raised while an old program is looking for another node."""
+    yield feature_level, "PROGRAMS_WAIT", 0.0
+
+
+@mutant("feature levels", scenario=level_scenarios.a_hold_is_reported_late)
+def wait_for_every_report() -> Replacements:
+    """A member that has not reported yet counts as if it served no old program."""
+
+    def on_connected(self: Peer) -> None:
+        original(self)
+        self.report = LinksAre(0, None, {}, {})
+
+    original = Peer.on_connected
+    yield Peer, "on_connected", on_connected
+
+
+@mutant("feature levels", scenario=level_scenarios.the_last_old_member_is_removed)
+def wait_for_the_programs_of_old_members() -> Replacements:
+    """The level is raised as soon as the last old member is removed, although its programs have yet to move."""
+    yield feature_level.FeatureLevel, "_older_than", lambda self, needed: []
