@@ -18,7 +18,7 @@ from typing import Any
 import click
 
 MODULES = ("replidict", "replidict.errors", "replidict.aio", "replidict.http", "replidict.testing", "replidict.contrib")
-ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery")
+ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", "prometheus", "celery", "patroni")
 """The modules of `replidict.contrib`."""
 
 GIVEN = {
@@ -127,6 +127,10 @@ def objects() -> Iterator[Any]:
                 d["a"] = 1
                 yield watch.next()
                 yield replace(d.locks()[0], holder="local")
+        if hasattr(d, "connect"):
+            jobs, events = d.queue("jobs/"), d.stream("events/")
+            jobs.put("job"), events.append("event")
+            yield from (jobs.counts(), *jobs.scan())
     for name in sorted(replidict.__all__):
         found = getattr(replidict, name)
         if inspect.isclass(found) and issubclass(found, Exception):

@@ -12,17 +12,20 @@ from typing import Any
 
 import pytest
 
-from replidict import ReplicatedDict
+from replidict import DecodingError, ReplicatedDict
+from replidict.node import feature_level
 from replidict.storage import database, directory, schema
 from replidict.storage.directory import FILE_NAME
 from replidict.storage.offline import inspect, survivors
 from replidict.version import EARLIER_LEVELS, LEVEL
-from tests.support.clusters import free_addresses, wait_until
+from tests.compat.data import make
+from tests.support.clusters import cluster, free_addresses, wait_until
+from tests.support.command import run
 
 DATA = Path(__file__).parent / "data"
 
 
-@pytest.fixture(params=["0.1.0", "0.3.0"])
+@pytest.fixture(params=["0.1.0", "0.3.0", "0.4.0"])
 def release(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -81,8 +84,9 @@ def test_a_backup(tmp_path: Path, release: str, name: str) -> None:
     assert held_by_a_node(tmp_path / "restored") == expected(release, name)
 
 
-def test_the_disk_of_a_member(tmp_path: Path, release: str) -> None:
+def test_the_disk_of_a_member(tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A cluster can be recovered from the disk of one of three members, and has the same content."""
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.1)
     path = unpacked(release, "member", tmp_path)
     (address,) = free_addresses(1)
     with survivors(path, []) as found:
@@ -90,10 +94,11 @@ def test_the_disk_of_a_member(tmp_path: Path, release: str) -> None:
     assert held_by_a_node(path, address=address) == expected(release, "member")
 
 
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
 @pytest.mark.parametrize("name", ["closed", "killed"])
-def test_deadlines_jobs_and_streams(tmp_path: Path, name: str) -> None:
+def test_deadlines_jobs_and_streams(tmp_path: Path, release: str, name: str) -> None:
     """Keys keep their ttl, jobs their order, attempts and delay, and streams their numbers."""
-    with ReplicatedDict[Any, Any](unpacked("0.3.0", name, tmp_path)) as d:
+    with ReplicatedDict[Any, Any](unpacked(release, name, tmp_path)) as d:
         assert 10**9 - 600 < d.ttl("expiring") <= 10**9 + 1
         jobs = d.queue("jobs/")
         taken = [jobs.get(timeout=30) for _ in range(3)]
@@ -101,6 +106,60 @@ def test_deadlines_jobs_and_streams(tmp_path: Path, name: str) -> None:
         with pytest.raises(queue.Empty):
             jobs.get(timeout=0)
         assert d.stream("events/").append(3) == 4
+
+
+def assert_has_job_states_and_types(d: Any) -> None:
+    mail = d.queue("mail/")
+    assert [(job.value, job.state, job.attempts) for job in mail.scan()] == [
+        ("bad", "failed", 1),
+        ("once", "waiting", 0),
+    ]
+    assert "bounced" in next(iter(mail.scan("failed"))).error
+    mail.put("twice", unique="u")
+    assert len(list(mail.scan())) == 2
+    assert d.sub("users/", type=make.User)["ann"] == make.ANN
+
+
+@pytest.mark.parametrize("name", ["closed", "killed"])
+def test_job_states_and_typed_values(tmp_path: Path, name: str) -> None:
+    """Failed jobs keep their error, unique jobs their name, and typed values their fields."""
+    with ReplicatedDict[Any, Any](unpacked("0.4.0", name, tmp_path)) as d:
+        assert_has_job_states_and_types(d)
+
+
+def test_an_export(tmp_path: Path) -> None:
+    """An export can be imported, with its keys, values, order, deadlines and jobs."""
+    with cluster(tmp_path, 1) as (d,):
+        imported = run(d, "import", str(unpacked("0.4.0", "export", tmp_path)))
+        assert imported.exit_code == 0, imported.stderr
+        assert [entry[:2] for entry in held(d)] == [entry[:2] for entry in expected("0.4.0", "member")]
+        assert d.ttl("expiring") > 10**9 - 600
+        assert_has_job_states_and_types(d)
+
+
+def test_the_labels_of_a_codec(tmp_path: Path) -> None:
+    """The values of a custom codec are read with that codec, and still protected from a program without it."""
+    path = unpacked("0.4.0", "codec", tmp_path)
+    with ReplicatedDict[Any, Any](path, codec=make.Json()) as d:
+        assert held(d) == expected("0.4.0", "codec")
+    with ReplicatedDict[Any, Any](path) as d, pytest.raises(DecodingError, match="custom codec"):
+        d["number"]
+
+
+def test_who_waits_for_programs_of_the_previous_release(tmp_path: Path) -> None:
+    """A directory that programs can share waits for them, and says so. One that nobody else can use, and one that was
+    restored, have the new level at once."""
+    path = unpacked("0.4.0", "closed", tmp_path)
+    with ReplicatedDict[Any, Any](path, share=True) as d:
+        d["new"] = 1
+        assert d.status().feature_level == 4 and "this node waits until" in d.status().level_waits_for
+    with ReplicatedDict[Any, Any](path) as d:
+        assert (d.status().feature_level, d.status().level_waits_for) == (LEVEL, None)
+    (backup,) = unpacked("0.4.0", "backup", tmp_path).iterdir()
+    (address,) = free_addresses(1)
+    ReplicatedDict.restore(backup, tmp_path / "restored", address=address)
+    with ReplicatedDict[Any, Any](tmp_path / "restored", address=address) as d:
+        assert d.status().feature_level == LEVEL
 
 
 def test_a_directory_shrinks(tmp_path: Path) -> None:

@@ -13,11 +13,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
+from replidict import NotCommitted, ReplicatedDict
+from replidict.machine import commands as cmd
+from replidict.node.feature_level import PROGRAMS_WAIT
 from replidict.storage.directory import FILE_NAME
 from replidict.version import EARLIER_LEVELS, LEVEL, __version__
 from tests.compat import old_release
@@ -39,10 +43,13 @@ class Nodes:
     def __init__(self, root: Path) -> None:
         self._root = root
         self.made: list[Process] = []
+        self.on_open: list[tuple[str, str]] = []
+        self.programs_wait = 0.0
 
     def new(self, release: str | None, address: str | None = None, peers: Iterable[str] = ()) -> Process:
         """Return a node that is not started yet. If `release` is None, it will run the current one."""
-        node = Process(self._root / f"n{len(self.made)}", address, peers)
+        node = Process(self._root / f"n{len(self.made)}", address, peers, on_open=self.on_open)
+        node.wait_for_programs(self.programs_wait)
         node.tree = ROOT if release is None else old_release.sources(release)
         self.made.append(node)
         return node
@@ -156,6 +163,82 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(make: Nodes, leader_first
     start_all(nodes)
     assert equal_copies(nodes) == found
     assert {node.status()["feature_level"] for node in nodes} == {LEVEL}
+
+
+OLD_PROGRAM = f"""
+import sys, replidict
+assert replidict.__version__ == "{PREVIOUS}"
+Dict, how, where = replidict.ReplicatedDict, sys.argv[1], sys.argv[2:]
+with Dict.connect(where, timeout=60) if how == "connect" else Dict(where[0], share=True, timeout=60) as d:
+    print("open", flush=True)
+    for line in sys.stdin:
+        print(eval(line), flush=True)
+"""
+
+
+def old_program_command(*arguments: object) -> list[str]:
+    return [sys.executable, "-c", OLD_PROGRAM, *map(str, arguments)]
+
+
+@contextmanager
+def old_program(*arguments: object) -> Iterator[Callable[[str], str]]:
+    """Run a program of the previous release. Yields a function that has it evaluate an expression with its dict `d`."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(old_program_command(*arguments), cwd=old_release.sources(PREVIOUS), **pipes) as process:
+
+        def evaluate(expression: str) -> str:
+            print(expression, file=process.stdin, flush=True)
+            return process.stdout.readline().strip()
+
+        assert process.stdout.readline() == "open\n"
+        yield evaluate
+    assert process.returncode == 0
+
+
+def test_programs_of_both_releases_live_through_an_upgrade(make: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connected and attached programs of either release work with nodes of either. The level rises only after the last
+    old program has gone, and everything says what it waits for. From then on, old programs are told to upgrade."""
+    monkeypatch.setattr(cmd.Take, "level", LEVEL)
+    make.on_open, make.programs_wait = [("replidict.api.internals", "let_attach")], PROGRAMS_WAIT
+    addresses = own_addresses(3)
+    nodes = make.cluster(addresses)
+    with (
+        ReplicatedDict.connect(addresses, timeout=60) as connected,
+        ReplicatedDict(nodes[1].path, share=True, timeout=60) as attached,
+    ):
+
+        def assert_waits_for(text: str) -> None:
+            for d in (connected, attached):
+                wait_until(lambda: re.search(text, str(d.status().level_waits_for)), text)  # noqa: B023
+                with pytest.raises(NotCommitted, match=f"needs feature level {LEVEL}.*{text}"):
+                    d.pop("k", None, timeout=3600)
+
+        with ExitStack() as running:
+            old = [
+                running.enter_context(old_program(*how)) for how in (["connect", *addresses], ["share", nodes[0].path])
+            ]
+            connected["k"] = attached["k"] = 0
+            assert_waits_for(f"runs replidict {PREVIOUS}: upgrade")
+            for number, node in enumerate(nodes):
+                upgrade(node, kill=number == 1)
+                totals = [int(evaluate("d.increment('k')")) for evaluate in old]
+                totals += [d.increment("k") for d in (connected, attached)]
+                assert totals == [4 * number + step for step in (1, 2, 3, 4)]
+            wait_until(
+                lambda: "waits until" not in str(nodes[2].status()["level_waits_for"]), "only programs hold it", 60
+            )
+            assert_waits_for(rf"serves programs that run replidict {PREVIOUS} \(.*a process on ")
+            assert f"{addresses[0]} serves programs" in command(ROOT, nodes[2], "status").stdout
+            for evaluate in old:
+                assert evaluate("d.increment('k') > 12, d.status().feature_level, len(d.members())") == "(True, 4, 3)"
+        assert_waits_for("waits until it has run for 15 s without a program")
+        wait_until(lambda: connected.status().feature_level == attached.status().feature_level == LEVEL, "raised", 60)
+        assert (connected.pop("k"), attached.pop("k", None), attached.status().level_waits_for) == (14, None, None)
+    tree = old_release.sources(PREVIOUS)
+    for how in (["connect", *addresses], ["share", nodes[0].path]):
+        late = subprocess.run(old_program_command(*how), cwd=tree, input=b"len(d)", capture_output=True, check=False)
+        assert re.search(rb"this program has release 0.4.0 of replidict.*upgrade it", late.stderr), late
+    assert f"level {LEVEL}" in command(tree, nodes[0], "status").stdout, "the old command needs no log"
 
 
 def test_an_upgraded_cluster_adopts_discover_under_load(make: Nodes) -> None:

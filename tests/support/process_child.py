@@ -28,6 +28,7 @@ from typing import Any
 from replidict import Options, ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
+from replidict.node import feature_level
 from replidict.runtime.operating_system import write_at
 from replidict.security import split_address
 from replidict.server.node_runner import NodeRunner
@@ -173,6 +174,8 @@ def run_node(config: dict[str, Any]) -> None:
     """Run a node: read requests and write answers until the input ends."""
     if config["via"]:
         _call_through_proxies(config["via"])
+    if "programs_wait" in config:
+        feature_level.PROGRAMS_WAIT = config["programs_wait"]
     _watch_files()
     synced.watch(config["path"])
     if config["cut"]:

@@ -196,9 +196,9 @@ class Process:
         self._child: _Child | None = None
         self.paused = False
 
-    def known_as(self, address: str, peers: list[str]) -> None:
-        """Use this address and these peers from the next start on."""
-        self._config |= {"address": address, "peers": peers}
+    def wait_for_programs(self, seconds: float) -> None:
+        """Give programs of the previous release only this long to reconnect, from the next start on."""
+        self._config["programs_wait"] = seconds
 
     def join(self, member: str) -> None:
         """Join the cluster of this member at the next start."""

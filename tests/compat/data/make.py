@@ -6,7 +6,8 @@ root:
 
 `closed` is the directory of a node that was closed, with an automatic snapshot in it. `killed` is that of a node that
 was killed; its log has entries that its tables lack. `member` is that of a member of a cluster of three. `backup` is a
-backup. `expected.json` has what the release itself found in each: keys, values and revisions, in order.
+backup. From 0.4.0 on, `export` is an export of that cluster, and `codec` is the directory of a program with a custom
+codec. `expected.json` has what the release itself found in each: keys, values and revisions, in order.
 """
 
 from __future__ import annotations
@@ -22,13 +23,33 @@ import tarfile
 import tempfile
 import time
 import uuid
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import replidict
 
 HERE = Path(__file__).parent / replidict.__version__
+IS_FROM_0_4 = hasattr(replidict.ReplicatedDict, "connect")
 ADDRESSES = [f"127.83.17.5:{port}" for port in (20000, 20001, 20002)]
+
+
+@dataclass
+class User:
+    name: str
+    born: dt.date
+    roles: list[str]
+
+
+ANN = User("Ann", dt.date(1990, 1, 2), ["admin"])
+
+
+class Json:
+    def encode(self, value: Any) -> bytes:
+        return json.dumps(value).encode()
+
+    def decode(self, data: bytes) -> Any:
+        return json.loads(data)
 
 
 def fill(d: Any) -> None:
@@ -62,6 +83,12 @@ def fill(d: Any) -> None:
         jobs.put("delayed", delay=10**6)
         for number in range(3):
             events.append(number)
+    if IS_FROM_0_4:
+        mail = d.queue("mail/")
+        mail.put("bad")
+        mail.get().fail("bounced")
+        mail.put("once", unique="u")
+        d.sub("users/", type=User)["ann"] = ANN
 
 
 def held(d: Any) -> list[list[Any]]:
@@ -70,7 +97,7 @@ def held(d: Any) -> list[list[Any]]:
 
 
 def pack(name: str, directory: Path) -> None:
-    """Archive a directory."""
+    """Archive a directory or a file."""
     with tarfile.open(HERE / f"{name}.tar.gz", "w:gz") as tar:
         tar.add(directory, arcname=name, filter=lambda info: None if info.name.endswith(("lock", "-shm")) else info)
 
@@ -87,7 +114,7 @@ def main() -> None:
             (root / "backup").mkdir()
             d.backup(root / "backup" / f"{replidict.__version__}.db")
             opened: Any = d
-            opened._runner._automatic._take()
+            (getattr(opened, "_runner", None) or opened._host)._automatic._take()  # `_host` up to 0.4.0
         pack("closed", root / "closed")
         pack("backup", root / "backup")
         subprocess.run([sys.executable, __file__, str(root / "killed")], check=False)
@@ -102,6 +129,14 @@ def main() -> None:
         for node in nodes:
             node.barrier()
         expected["member"] = held(nodes[1])
+        if IS_FROM_0_4:
+            export = [sys.executable, "-m", "replidict", "export", "--node", ADDRESSES[0]]
+            (root / "export").write_bytes(subprocess.check_output(export, cwd=root))
+            pack("export", root / "export")
+            with replidict.ReplicatedDict(root / "codec", codec=Json()) as d:
+                d.update(number=7, list=[1, {"a": None}])
+                expected["codec"] = held(d)
+            pack("codec", root / "codec")
         for node in nodes:
             node.close()
         pack("member", root / "n1")
