@@ -256,7 +256,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         Args:
             addresses: The addresses of one or more members, as a list or as "host:port,host:port". They are tried in
-                this order. All members must run release 0.4.0 or later.
+                this order.
             timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
             tls: This process's certificate, which may be for any name, and the cluster's CA.
             secret: The cluster's secret.

@@ -220,6 +220,8 @@ class RaftNode(DictCopy, EngineListener):
             engine.state.last_applied < last_index or self.machine.coordination.clock.is_due(now) or self.proposals.busy
         ):
             self.step()
+        if engine.state.members.all == {engine.address} and self.feature_level.waits_for:
+            self.step()  # raises the level, unless this node holds it
         self.history.follow()
         self.statistics.begin_at(self.machine.revision)
         if self._is_as_new():

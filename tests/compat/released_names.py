@@ -24,6 +24,7 @@ ADAPTERS = ("django", "apscheduler", "cachelib", "limits", "key_value", "tooz", 
 GIVEN = {
     "Status", "Member", "LockInfo", "Change", "Event", "Entry", "Job", "Backup", "Held", "Lease", "Lock", "Semaphore",
     "Leadership", "Watch", "Transaction", "AsyncDict", "SimulationResult", "Simulated", "Clock",
+    "JobInfo", "MemberChange", "Registration",
 }  # fmt: skip
 """Only the package creates these objects, so the arguments of their constructors may change."""
 
