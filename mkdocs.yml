@@ -64,6 +64,7 @@ nav:
       - http.md
   - Operate:
       - operations.md
+      - upgrading.md
       - The command: command.md
       - Discovery: discovery.md
       - members.md
