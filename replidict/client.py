@@ -10,12 +10,13 @@ from contextlib import ExitStack
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, Protocol, Self, TypeVar, cast
 
 from replidict import errors
 from replidict.errors import ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, SecurityError
 from replidict.options import MiB, Options
 from replidict.protocol import client_messages as msg
+from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import encode
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
@@ -43,11 +44,16 @@ READ_BYTES = 256 * 1024
 MAX_FRAME_BYTES = Options(max_value_bytes=512 * MiB, max_key_bytes=MiB).max_frame_bytes
 """Large enough for any answer, regardless of the node's `Options`."""
 
-Result = TypeVar("Result")
+Result = TypeVar("Result", covariant=True)
+Fields = ParamSpec("Fields")
 
-_KINDS: dict[str, type[Exception]] = {"ValueError": ValueError} | {
-    name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, ReplidictError)
-}
+
+class Asks(Protocol[Result]):
+    """A request, as far as the type of its answer is concerned."""
+
+    @property
+    def answer(self) -> type[Result]:
+        """The type of the answer."""
 
 
 class UnreachableError(ReplidictError):
@@ -57,13 +63,13 @@ class UnreachableError(ReplidictError):
 class Client:
     """A connection to one node, as a context manager. Only one thread may use it at a time.
 
-    `request` and `stream` take a function that gets the request's id and timeout, and returns the request:
+    `request` and `stream` take the type of a request and its fields, and fill in the id and the timeout:
 
-        client.request(lambda id, timeout: GetRequest(id, timeout, key, linearizable=True), ValueAnswer).value
+        client.request(GetRequest, key, linearizable=True).value
     """
 
     def __init__(self, address: str, *, security: Security, timeout: float = 10.0, any_name: bool = False) -> None:
-        """Connect to a node within `timeout` seconds. Requests have the same timeout by default.
+        """Connect to a node within `timeout` seconds. Requests have the same timeout, unless it is changed.
 
         If the host name has several IP addresses, they are tried in order. Use `security_for` to create `security`, as
         nodes do. Raises `UnreachableError` if the node can't be reached, `SecurityError` if credentials are missing or
@@ -140,33 +146,33 @@ class Client:
         self.node_address = hello.address
 
     def request(
-        self, make: Callable[[int, float], msg.Request], answer: type[Result], *, timeout: float | None = None
+        self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
     ) -> Result:
-        """Send a request, and return the answer, which must be of the type `answer`. Raises the error that the node
-        reports."""
-        request = self._send(make, timeout)
+        """Send a request, and return the answer. Raises the error that the node reports."""
+        request = self._send(kind, *args, **kwargs)
         reply = self._next(request, clock() + request.timeout + GRACE)
-        assert isinstance(reply, answer)
-        return reply
+        assert isinstance(reply, request.answer)
+        return cast(Result, reply)
 
-    def stream(self, make: Callable[[int, float], msg.Request], answer: type[Result]) -> Iterator[Result]:
-        """Send a request that has several answers, all of the type `answer`, and yield them. Closing the generator
-        early closes the client.
+    def stream(
+        self, kind: Callable[Concatenate[int, float, Fields], Asks[Result]], *args: Fields.args, **kwargs: Fields.kwargs
+    ) -> Iterator[Result]:
+        """Send a request that has several answers, and yield them. Closing the generator early closes the client.
 
         The node must begin to answer within the client's timeout.
         """
-        request = self._send(make, None)
+        request = self._send(kind, *args, **kwargs)
         try:
             while not isinstance(reply := self._next(request, inf), msg.DoneAnswer):
-                assert isinstance(reply, answer)
-                yield reply
+                assert isinstance(reply, request.answer)
+                yield cast(Result, reply)
         except GeneratorExit:
             self.close()
 
     def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
         """Receive a backup into a new file, and sync it. `show` is called with the progress, from 0 to 1."""
         with open(file, "xb", opener=private) as opened:
-            for piece in self.stream(msg.BackupRequest, msg.PieceAnswer):
+            for piece in self.stream(msg.BackupRequest):
                 # This may be the node's own disk. Keep twice the reserve free, so that the node can still store values.
                 spare_reserve(file.parent, piece.total_bytes - opened.tell() + RESERVE)
                 opened.write(piece.data)
@@ -193,11 +199,11 @@ class Client:
             self._closed = reason
             self._socket.close()
 
-    def _send(self, make: Callable[[int, float], msg.Request], timeout: float | None) -> msg.Request:
+    def _send(self, kind: Callable[..., Any], /, *args: object, **kwargs: object) -> msg.Request:
         if self._closed is not None:
             errors.raise_copy(self._closed)
         self._ids += 1
-        request = make(self._ids, min(max(self.timeout if timeout is None else timeout, 0.0), msg.TIMEOUT_MAX))
+        request: msg.Request = kind(self._ids, min(max(self.timeout, 0.0), msg.TIMEOUT_MAX), *args, **kwargs)
         if request.since > self.level:
             assert self._session.peer is not None
             raise ReplidictError(
@@ -247,7 +253,7 @@ class Client:
         if isinstance(reply, msg.FailedAnswer):
             if not reply.id:  # the node is disconnecting this client, and has not accepted the request
                 self._give_up(request, reply.text, NotCommitted)
-            raise _KINDS.get(reply.error, ReplidictError)(reply.text, *reply.numbers)
+            raise unpack(reply.error, reply.text, reply.numbers)
         assert reply.id == request.id
         return reply
 
@@ -356,7 +362,7 @@ def follow(
             try:
                 members = _others(client, members)
                 some: list[msg.EncodedEvent] = []
-                for part in client.stream(lambda i, t: msg.WatchRequest(i, t, key, prefix, after), msg.EventsAnswer):  # noqa: B023
+                for part in client.stream(msg.WatchRequest, key, prefix, after):
                     some += part.events
                     if part.last:
                         after = part.revision
@@ -373,7 +379,7 @@ def follow(
 def _others(client: Client, known: list[str]) -> list[str]:
     """Return the addresses of all other members. If the node can't list them at the moment, return `known`."""
     try:
-        found = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
+        found = client.request(msg.GetMembersRequest).members
     except ReplidictError:
         if client.lost:
             raise

@@ -73,12 +73,12 @@ def exercise(client: Client, node: Dict, name: str) -> None:
     key = encode_key(name)
 
     def held(kind: Callable[..., msg.Request], *arguments: object) -> bool:
-        return client.request(lambda i, t: kind(i, t, key, *arguments), msg.ConditionAnswer).held
+        return client.request(kind, key, *arguments).held
 
-    assert client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer).value is None
-    revision = client.request(lambda i, t: msg.SetRequest(i, t, key, encode([1])), msg.RevisionAnswer).revision
+    assert client.request(msg.GetRequest, key, True).value is None
+    revision = client.request(msg.SetRequest, key, encode([1])).revision
     assert node.versioned(name) == ([1], revision)
-    value = client.request(lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer)
+    value = client.request(msg.GetRequest, key, False)
     assert (decode(value.value or b""), value.revision) == ([1], revision)
     assert not held(msg.AddRequest, encode(2))
     assert not held(msg.ReplaceRequest, encode(2), revision + 9)
@@ -98,8 +98,8 @@ def test_what_clients_ask_is_done(tmp_path: Path, mode: Mode, certificates: Cert
             with client_of(node, mode, certificates, timeout=30) as client:
                 assert client.cluster_id == node.status().cluster_id
                 exercise(client, node, f"k{number}")
-                assert client.request(msg.GetStatusRequest, msg.StatusAnswer).status.address == client.address
-                members = client.request(msg.GetMembersRequest, msg.MembersAnswer).members
+                assert client.request(msg.GetStatusRequest).status.address == client.address
+                members = client.request(msg.GetMembersRequest).members
                 assert [m.address for m in members] == [m.address for m in nodes[0].members()]
         assert leader_of(nodes).get("k1", linearizable=True) == 3
 
@@ -113,7 +113,7 @@ def test_keys_in_order(node: Dict, client: Client, monkeypatch: pytest.MonkeyPat
     node.update(dict.fromkeys([*reversed(texts), *others], 0))
 
     def listed(prefix: str = "", after: bytes | None = None, limit: int = 1000) -> list[bytes]:
-        parts = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, after, limit, True), msg.KeysAnswer)
+        parts = client.stream(msg.ListKeysRequest, prefix, after, limit, True)
         return [key for part in parts for key in part.keys]
 
     assert listed() == ordered
@@ -127,27 +127,27 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
     """Keys, values, addresses and node ids that clients send are checked like those of the program."""
     options = Options(max_key_bytes=100, max_value_bytes=200)
     key, long = encode_key("k"), encode("x" * 300)
-    wrong: list[tuple[Callable[[int, float], msg.Request], type[Exception], str]] = [
-        (lambda i, t: msg.SetRequest(i, t, encode("x" * 101), key), EncodingError, "longer than"),
-        (lambda i, t: msg.SetRequest(i, t, encode([1]), key), EncodingError, "hashable"),
-        (lambda i, t: msg.SetRequest(i, t, key, long), EncodingError, "larger than"),
-        (lambda i, t: msg.AddRequest(i, t, key, long), EncodingError, "larger than"),
-        (lambda i, t: msg.ReplaceRequest(i, t, key, b"\x93\x01", 1), EncodingError, "not an encoded value"),
-        (lambda i, t: msg.GetRequest(i, t, b"", False), EncodingError, "not an encoded value"),
-        (lambda i, t: msg.DeleteRequest(i, t, b"\x91" * 99), EncodingError, "not an encoded value"),
-        (lambda i, t: msg.AddPeerRequest(i, t, "nowhere", True), ValueError, "must end in a port"),
-        (lambda i, t: msg.AddPeerRequest(i, t, "db1:1", True), SecurityError, "not a loopback address"),
-        (lambda i, t: msg.JoinRequest(i, t, "127.0.0.1:1", "no id", True, *THIS), ValueError, "32 hexadecimal"),
-        (lambda i, t: msg.JoinRequest(i, t, "db1:1", "0" * 32, True, *THIS), SecurityError, "not a loopback address"),
-        (lambda i, t: msg.RemovePeerRequest(i, t, "127.0.0.1:1", False), ReplidictError, "is not a member"),
-        (lambda i, t: msg.TransferRequest(i, t, "127.0.0.1:1"), ReplidictError, "is not a voter"),
+    wrong = [
+        ((msg.SetRequest, encode("x" * 101), key), EncodingError, "longer than"),
+        ((msg.SetRequest, encode([1]), key), EncodingError, "hashable"),
+        ((msg.SetRequest, key, long), EncodingError, "larger than"),
+        ((msg.AddRequest, key, long), EncodingError, "larger than"),
+        ((msg.ReplaceRequest, key, b"\x93\x01", 1), EncodingError, "not an encoded value"),
+        ((msg.GetRequest, b"", False), EncodingError, "not an encoded value"),
+        ((msg.DeleteRequest, b"\x91" * 99), EncodingError, "not an encoded value"),
+        ((msg.AddPeerRequest, "nowhere", True), ValueError, "must end in a port"),
+        ((msg.AddPeerRequest, "db1:1", True), SecurityError, "not a loopback address"),
+        ((msg.JoinRequest, "127.0.0.1:1", "no id", True, *THIS), ValueError, "32 hexadecimal"),
+        ((msg.JoinRequest, "db1:1", "0" * 32, True, *THIS), SecurityError, "not a loopback address"),
+        ((msg.RemovePeerRequest, "127.0.0.1:1", False), ReplidictError, "is not a member"),
+        ((msg.TransferRequest, "127.0.0.1:1"), ReplidictError, "is not a voter"),
     ]
     with cluster(tmp_path, 1, options=options) as nodes, client_of(nodes[0]) as client:
         monkeypatch.setattr(sockets, "resolve", Mock(side_effect=OSError("nobody is called")))
         nodes[0]["k"] = 1
-        for make, kind, why in wrong:
+        for request, kind, why in wrong:
             with pytest.raises(kind, match=why):
-                client.request(make, msg.DoneAnswer)
+                client.request(*request)
         assert dict(nodes[0]) == {"k": 1} and nodes[0].revision == 1
         assert len(nodes[0].members()) == 1
 
@@ -155,7 +155,7 @@ def test_what_clients_give_is_checked(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_stored_as_the_program_would(node: Dict, client: Client) -> None:
     """Keys and values from clients are stored as the program would encode them, however the client did."""
     one, text = b"\xcf" + (1).to_bytes(8, "big"), b"\xd9\x01k"  # not the shortest encodings
-    client.request(lambda i, t: msg.SetRequest(i, t, one, text), msg.RevisionAnswer)
+    client.request(msg.SetRequest, one, text)
     item = copy_of(node).machine.items[1]
     assert (item.key, item.value) == (encode_key(1), encode("k"))
 
@@ -191,7 +191,7 @@ def full(node: Dict) -> bool:
 def test_a_client_that_is_slow(node: Dict, client: Client) -> None:
     """A slow client gets its whole backup, and the node never has more of it in memory than the queue holds."""
     node.update({number: bytes(100_000) for number in range(300)})
-    parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
+    parts = client.stream(msg.BackupRequest)
     first = next(parts)
     wait_until(lambda: full(node), "the queue is full")
     rest = sum(len(part.data) for part in parts)
@@ -203,10 +203,10 @@ def test_a_client_that_goes_half_way(node: Dict, client: Client) -> None:
     """If a client disconnects or stops reading during a backup, the node deletes the backup. A closed client
     raises `ClosedError`."""
     node.update({number: bytes(100_000) for number in range(300)})
-    first = next(client.stream(msg.BackupRequest, msg.PieceAnswer))  # the rest is never read
+    first = next(client.stream(msg.BackupRequest))  # the rest is never read
     assert len(first.data) == request_handler.PIECE_BYTES
     with pytest.raises(ClosedError, match="is closed"):
-        client.request(msg.GetStatusRequest, msg.StatusAnswer)
+        client.request(msg.GetStatusRequest)
     wait_until(lambda: not left_over(node), "the file is removed")
     exercise_anew(node)
 
@@ -216,7 +216,7 @@ def test_a_client_that_goes_before_the_first_piece(node: Dict, client: Client, m
     monkeypatch.setattr(snapshot, "CHECK_ROWS", 1)
     monkeypatch.setattr(snapshot, "PAUSE", 1.0)
     node.update(dict.fromkeys(range(300), 1))
-    client._send(msg.BackupRequest, None)
+    client._send(msg.BackupRequest)
     wait_until(lambda: bool(left_over(node)), "it is being made")
     client.close()
     wait_until(lambda: not left_over(node), "the file is removed")
@@ -229,7 +229,7 @@ def test_a_node_that_closes_half_way(
     when the node is opened."""
     monkeypatch.setattr(request_handler, "FULL_PAUSE", 1.0)
     node.update({number: bytes(100_000) for number in range(300)})
-    parts = client.stream(msg.BackupRequest, msg.PieceAnswer)
+    parts = client.stream(msg.BackupRequest)
     next(parts)
     wait_until(lambda: full(node), "the queue is full")
     node.close()
@@ -270,27 +270,27 @@ def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     write = partial(msg.SetRequest, key=key, value=key)
     with without_a_quorum(tmp_path) as node, ExitStack() as stack, client_of(node, timeout=0.3) as client:
         with pytest.raises(NotCommitted, match="not applied and never will be"):
-            client.request(write, msg.RevisionAnswer)
+            client.request(write)
         with pytest.raises(ReadTimeout):
-            client.request(lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer)
+            client.request(msg.GetRequest, key, True)
         with pytest.raises(NotCommitted, match="no leader could be reached"):
-            client.request(lambda i, t: msg.JoinRequest(i, t, "127.0.0.1:1", "0" * 32, True, *THIS), msg.JoinedAnswer)
+            client.request(msg.JoinRequest, "127.0.0.1:1", "0" * 32, True, *THIS)
         waiting = [stack.enter_context(client_of(node, timeout=600)) for _ in range(20)]
         pool = stack.enter_context(ThreadPoolExecutor(20))
         stack.callback(node.close)  # ends the writes if an assertion fails
-        writes = [pool.submit(each.request, write, msg.RevisionAnswer) for each in waiting]
+        writes = [pool.submit(each.request, write) for each in waiting]
         busy = runner_of(node)._request_handler._pools["waits"]  # type: ignore[union-attr]
         wait_until(lambda: len(busy._work) == 4 and len(busy._threads) == 16, "the threads are busy, and some wait")
         with client_of(node) as other:
-            found = other.request(lambda i, t: msg.GetRequest(i, t, key, False), msg.ValueAnswer)
+            found = other.request(msg.GetRequest, key, False)
             assert found.value == encode("value")
-            assert other.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader is None
-            assert len(other.request(msg.GetMembersRequest, msg.MembersAnswer).members) == 3
+            assert other.request(msg.GetStatusRequest).status.leader is None
+            assert len(other.request(msg.GetMembersRequest).members) == 3
         monkeypatch.setattr(client_module, "GRACE", 60.0)
         with pytest.raises(NotCommitted, match=r"too busy to begin within 0\.3 s"):
-            client.request(write, msg.RevisionAnswer)
+            client.request(write)
         with client_of(node, timeout=600) as leaves:
-            leaves._send(write, None)
+            leaves._send(write)
             wait_until(lambda: len(busy._work) == 5, "one more waits")
         wait_until(lambda: len(busy._work) == 4, "its request is withdrawn")
         assert not any(each.done() for each in writes), "no thread was free meanwhile"
@@ -349,7 +349,7 @@ def test_no_more_threads(node: Dict, client: Client, monkeypatch: pytest.MonkeyP
     with monkeypatch.context() as patched:
         patched.setattr(_thread, "start_new_thread", Mock(side_effect=RuntimeError("can't start new thread")))
         with pytest.raises(ReplidictError, match="can't start another thread"):
-            client.request(lambda i, t: msg.GetRequest(i, t, encode_key("key"), False), msg.ValueAnswer)
+            client.request(msg.GetRequest, encode_key("key"), False)
     exercise(client, node, "key")
 
 
@@ -395,12 +395,12 @@ def test_a_connection_lost_between(node: Dict, client: Client) -> None:
     exercise(client, node, "key")
     node.close()
     with pytest.raises(NotCommitted, match="lost before this was asked"):
-        client.request(lambda i, t: msg.DeleteRequest(i, t, encode_key("key")), msg.ConditionAnswer)
+        client.request(msg.DeleteRequest, encode_key("key"))
     with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
-        client.request(msg.GetStatusRequest, msg.StatusAnswer)
+        client.request(msg.GetStatusRequest)
     client.close()
     with pytest.raises(UnreachableError, match=r"lost the connection to .*: lost before"):
-        client.request(msg.GetStatusRequest, msg.StatusAnswer)
+        client.request(msg.GetStatusRequest)
 
 
 def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
@@ -413,8 +413,8 @@ def test_a_connection_lost_in_the_middle(tmp_path: Path) -> None:
         ThreadPoolExecutor(2) as pool,
     ):
         key = encode_key("key")
-        write = pool.submit(one.request, lambda i, t: msg.DeleteRequest(i, t, key), msg.ConditionAnswer)
-        read = pool.submit(two.request, lambda i, t: msg.GetRequest(i, t, key, True), msg.ValueAnswer)
+        write = pool.submit(one.request, msg.DeleteRequest, key)
+        read = pool.submit(two.request, msg.GetRequest, key, True)
         wait_until(lambda: under_way(node) == 2, "both have asked")
         node.close()
         with pytest.raises(OutcomeUnknown, match=r"lost: .* may or may not be done"):

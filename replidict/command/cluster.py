@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from functools import partial
 from itertools import repeat
 from typing import NamedTuple
 
@@ -51,7 +50,7 @@ from replidict.security import named_among
 @asking
 def status(client: Client, as_json: bool) -> None:
     """Show the status of a node."""
-    found = client.request(msg.GetStatusRequest, msg.StatusAnswer).status
+    found = client.request(msg.GetStatusRequest).status
     if as_json:
         print_json(dataclasses.asdict(found))
         return
@@ -99,10 +98,10 @@ def members(client: Client, as_json: bool) -> None:
 
     Links that are down, and the leader's automatic changes, are listed below the table.
     """
-    node = client.request(msg.GetStatusRequest, msg.StatusAnswer).status
+    node = client.request(msg.GetStatusRequest).status
     if node.waiting_for is not None:
         raise Failure(f"{node.address} is not a member yet: it is waiting for {node.waiting_for}")
-    found, changes = client.request(msg.GetMembersRequest, msg.MembersAnswer).members, node.member_changes
+    found, changes = client.request(msg.GetMembersRequest).members, node.member_changes
     if as_json:
         automatic = {"member_changes": [dataclasses.asdict(change) for change in changes]} if changes else {}
         print_json({"members": [dataclasses.asdict(member) for member in found], **automatic})
@@ -138,7 +137,7 @@ def add(client: Client, address: str, no_vote: bool, as_json: bool) -> None:
     ADDRESS is where the other members will reach the node. Start the node with --join. It becomes a voter
     once it has caught up.
     """
-    client.request(lambda i, t: msg.AddPeerRequest(i, t, address, not no_vote), msg.DoneAnswer)
+    client.request(msg.AddPeerRequest, address, not no_vote)
     words = f"{address} is a member: start it with --join, if it is not running yet."
     print_result(as_json, {"done": True, "address": address}, words)
 
@@ -155,7 +154,7 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
     """
     with ExitStack() as opened:
         client = opened.enter_context(connect())
-        asked = client.request(msg.GetStatusRequest, msg.StatusAnswer).status
+        asked = client.request(msg.GetStatusRequest).status
         # A node that removes itself stops before it can answer, so ask another member.
         if asked.address is not None and named_among([asked.address], address) == asked.address:
             for peer in asked.connected:
@@ -163,7 +162,7 @@ def remove(connect: Callable[..., Client], address: str, force: bool, as_json: b
                     client = opened.enter_context(connect(peer))
                     break
         opened.enter_context(unknown_if_interrupted(client))
-        client.request(lambda i, t: msg.RemovePeerRequest(i, t, address, force), msg.DoneAnswer)
+        client.request(msg.RemovePeerRequest, address, force)
     print_result(as_json, {"done": True, "address": address}, f"{address} is no longer a member.")
 
 
@@ -176,10 +175,10 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 
     Without ADDRESS, the voter with the most complete log becomes the leader.
     """
-    client.request(lambda i, t: msg.TransferRequest(i, t, address), msg.DoneAnswer)
+    client.request(msg.TransferRequest, address)
     leader = address
     with suppress(ReplidictError):  # the transfer has succeeded even if this status request fails
-        leader = client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader or address
+        leader = client.request(msg.GetStatusRequest).status.leader or address
     print_result(as_json, {"done": True, "leader": leader}, f"{leader or 'Another voter'} leads now.")
 
 
@@ -193,7 +192,7 @@ def transfer(client: Client, address: str | None, as_json: bool) -> None:
 @asking
 def locks(client: Client, as_json: bool) -> None:
     """List the locks with their holders and waiters."""
-    found = client.request(msg.GetLocksRequest, msg.LocksAnswer).locks
+    found = client.request(msg.GetLocksRequest).locks
     hint_without_leader(client, "this list may be out of date")
     if as_json:
         print_json({"locks": [dataclasses.asdict(lock) for lock in found]})
@@ -217,7 +216,7 @@ def break_lock(client: Client, name: str, fencing_token: int, as_json: bool) -> 
     its writes with fence= fail. If the lock has changed hands in the meantime, the new holder keeps it, and
     the exit status is 1.
     """
-    held = client.request(lambda i, t: msg.BreakLockRequest(i, t, name, fencing_token), msg.ConditionAnswer).held
+    held = client.request(msg.BreakLockRequest, name, fencing_token).held
     if as_json:
         print_json({"done": held})
     if not held:
@@ -257,10 +256,10 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
     include the network and this process.
     """
     value = encode(bytes(size))
-    operations: dict[str, Callable[[bytes, int, float], msg.Request]] = {
-        "set": lambda key, i, t: msg.SetRequest(i, t, key, value),
-        "get": lambda key, i, t: msg.GetRequest(i, t, key, True),
-        "get --local": lambda key, i, t: msg.GetRequest(i, t, key, False),
+    operations: dict[str, Callable[[Client, bytes], object]] = {
+        "set": lambda client, key: client.request(msg.SetRequest, key, value),
+        "get": lambda client, key: client.request(msg.GetRequest, key, linearizable=True),
+        "get --local": lambda client, key: client.request(msg.GetRequest, key, linearizable=False),
     }
     prefix = f"replidict-bench/{secrets.token_hex(4)}"
     over = threading.Event()
@@ -270,7 +269,7 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
         keys = [encode_key(f"{prefix}/{number}/{key}") for key in range(KEYS)]
         took: list[float] = []
         while (before := time.perf_counter()) < until and not over.is_set():
-            client.request(partial(operations[operation], keys[len(took) % KEYS]), object)
+            operations[operation](client, keys[len(took) % KEYS])
             took.append(time.perf_counter() - before)
         return took
 
@@ -303,6 +302,6 @@ def bench(connect: Callable[[], Client], seconds: float, connections: int, size:
 
 
 def _remove(client: Client, prefix: str) -> None:
-    listed = client.stream(lambda i, t: msg.ListKeysRequest(i, t, prefix, None, msg.PAGE_MAX, True), msg.KeysAnswer)
+    listed = client.stream(msg.ListKeysRequest, prefix, None, msg.PAGE_MAX, True)
     for key in [key for part in listed for key in part.keys]:
-        client.request(partial(msg.DeleteRequest, key=key), msg.ConditionAnswer)
+        client.request(msg.DeleteRequest, key=key)

@@ -77,7 +77,7 @@ def export(client: Client, prefix: str) -> None:
     # `begin` is printed together with the first part, so that nothing is printed if the request fails.
     out, begin = Output(), json.dumps(BEGIN) + "\n"
     with progress("Export", hidden=is_terminal(sys.stdout)) as show:
-        for part in client.stream(lambda i, t: msg.ExportRequest(i, t, prefix), msg.EntriesAnswer):
+        for part in client.stream(msg.ExportRequest, prefix):
             out.write((begin + "".join(map(line_of, part.entries))).encode())
             begin = ""
             show(part.done)

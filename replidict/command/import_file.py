@@ -130,7 +130,7 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
     if file == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed: give a file")
     with connect() as client:
-        limits = client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
+        limits = client.request(msg.GetLimitsRequest)
     with closing(Checked()) as checked:
         try:
             with click.open_file(file, "rb") as opened, long_ints():
@@ -143,7 +143,7 @@ def import_file(connect: Callable[[], Client], file: str, prefix: str, file_form
             raise Failure(f"{name}: can't check it in TMPDIR: {error}. Nothing was changed") from error
         with connect() as client, unknown_if_interrupted(client):
             for data in map(msg.encode_entries, checked.batches(numbered=True)):
-                client.request(lambda i, t: msg.CheckEntriesRequest(i, t, data), msg.DoneAnswer)  # noqa: B023
+                client.request(msg.CheckEntriesRequest, data)
             if checked.has_jobs:
                 _check_level(client, name)
             revision = _write(client, checked)
@@ -167,7 +167,7 @@ def _check(
 
 def _check_level(client: Client, name: str) -> None:
     """Raise `Failure` if the cluster can't store the details of jobs. An older node would silently drop them."""
-    if client.request(msg.GetStatusRequest, msg.StatusAnswer).status.feature_level < cmd.ImportJob.level:
+    if client.request(msg.GetStatusRequest).status.feature_level < cmd.ImportJob.level:
         raise Failure(
             f"{name} has jobs with a priority, a delay or a state. These can be imported only once every member runs "
             "replidict 0.4.0 or later: upgrade the members. Nothing was changed"
@@ -182,7 +182,7 @@ def _write(client: Client, checked: Checked) -> int:
         with progress("Writing") as show:
             for batch in checked.batches():
                 data = msg.encode_entries(batch)
-                revision = client.request(lambda i, t: msg.SetManyRequest(i, t, data), msg.RevisionAnswer).revision  # noqa: B023
+                revision = client.request(msg.SetManyRequest, data).revision
                 written += len(batch)
                 show(written / checked.count)
     except (ReplidictError, KeyboardInterrupt) as error:

@@ -53,7 +53,7 @@ def jobs(
 
 
 def _change(client: Client, prefix: str, number: int, change: Literal["retry", "cancel"], as_json: bool) -> None:
-    done = client.request(lambda i, t: msg.ChangeJobRequest(i, t, prefix, number, change), msg.ConditionAnswer).held
+    done = client.request(msg.ChangeJobRequest, prefix, number, change).held
     if done or as_json:
         outcome = "is waiting again" if change == "retry" else "is cancelled"
         print_result(as_json, {"done": done}, f"job {number} of {prefix!r} {outcome}")
@@ -63,7 +63,7 @@ def _change(client: Client, prefix: str, number: int, change: Literal["retry", "
 
 
 def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) -> None:
-    parts = client.stream(lambda i, t: msg.ListJobsRequest(i, t, prefix, state), msg.EntriesAnswer)
+    parts = client.stream(msg.ListJobsRequest, prefix, state)
     found = [
         (int(decode(entry.key)[-DIGITS:]), entry.value or b"", entry.job or msg.JobDetails())
         for part in parts
@@ -84,7 +84,7 @@ def _list(client: Client, prefix: str, state: JobState | None, as_json: bool) ->
 def _hint_at_queues(client: Client, prefix: str) -> None:
     """Print a hint on standard error if no queue has this prefix. That is no error, because a queue exists only from
     its first use."""
-    queues = [decode(key) for part in client.stream(msg.ListQueuesRequest, msg.KeysAnswer) for key in part.keys]
+    queues = [decode(key) for part in client.stream(msg.ListQueuesRequest) for key in part.keys]
     if prefix not in queues:
         more = f" and {len(queues) - SHOWN:,} more" if len(queues) > SHOWN else ""
         known = f"The queues are {', '.join(map(brief, queues[:SHOWN]))}{more}" if queues else "There are no queues"

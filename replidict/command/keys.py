@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from replidict.client import Client, follow
+from replidict.client import Asks, Client, follow
 from replidict.command.input_limits import check_size, encode_within, longest_entry
 from replidict.command.literals import (
     for_scripts,
@@ -56,7 +56,7 @@ def get(client: Client, key: str, literal_key: bool, literal: bool, raw: bool, l
     exist.
     """
     name = encode_key(read(key, literal_key))
-    found = client.request(lambda i, t: msg.GetRequest(i, t, name, not local), msg.ValueAnswer)
+    found = client.request(msg.GetRequest, name, not local)
     if found.value is None:
         raise Failure(f"there is no key {key!r}")
     value = value_of(decode, decode_key(name), found.value)
@@ -113,20 +113,18 @@ def set_value(
     # Connect only now: a node disconnects idle clients, and reading standard input may take a while.
     with connect() as client, unknown_if_interrupted(client):
         if len(data) > MiB:  # a node disconnects a client that far exceeds its limit
-            check_size("value", data, client.request(msg.GetLimitsRequest, msg.LimitsAnswer).value_bytes)
-
-        def request(id: int, timeout: float) -> msg.Request:
-            if ttl is not None:
-                return msg.SetWithTtlRequest(id, timeout, name, data, ttl, if_absent, if_revision)
-            if if_revision is not None:
-                return msg.ReplaceRequest(id, timeout, name, data, if_revision)
-            return (msg.AddRequest if if_absent else msg.SetRequest)(id, timeout, name, data)
-
-        held, result = True, dict[str, int]()
-        if if_absent or if_revision is not None:
-            held = client.request(request, msg.ConditionAnswer).held
+            check_size("value", data, client.request(msg.GetLimitsRequest).value_bytes)
+        answer: msg.ConditionAnswer | msg.RevisionAnswer
+        if ttl is not None:
+            answer = client.request(msg.SetWithTtlRequest, name, data, ttl, if_absent, if_revision)
+        elif if_revision is not None:
+            answer = client.request(msg.ReplaceRequest, name, data, if_revision)
+        elif if_absent:
+            answer = client.request(msg.AddRequest, name, data)
         else:
-            result["revision"] = client.request(request, msg.RevisionAnswer).revision
+            answer = client.request(msg.SetRequest, name, data)
+        held = isinstance(answer, msg.RevisionAnswer) or answer.held
+        result = {"revision": answer.revision} if isinstance(answer, msg.RevisionAnswer) else {}
         if as_json:
             print_json({"done": held, **result})
         if not held:
@@ -150,7 +148,7 @@ def _encode_input(connect: Callable[[], Client], literal: bool) -> bytes:
     if len(data) < MiB:
         return encode(from_input(data, literal))
     with connect() as client:
-        limits = client.request(msg.GetLimitsRequest, msg.LimitsAnswer)
+        limits = client.request(msg.GetLimitsRequest)
     longest = longest_entry(limits) if literal else limits.value_bytes
     data += sys.stdin.buffer.read(max(longest + 1 - len(data), 0))
     if len(data) > longest:
@@ -174,7 +172,7 @@ def increment(client: Client, key: str, by: str, literal_key: bool, as_json: boo
     if type(amount) not in (int, float):
         raise click.UsageError(f"{brief(by)} is not a number")
     name, data, nothing = encode_key(read(key, literal_key)), encode(amount), encode(0)
-    result = client.request(lambda i, t: msg.IncrementRequest(i, t, name, data, nothing), msg.SumAnswer)
+    result = client.request(msg.IncrementRequest, name, data, nothing)
     if as_json:
         print_json(_member("value", result.value))
     else:
@@ -223,17 +221,17 @@ def delete(
             raise click.UsageError("--if-revision applies to one KEY, and can't be used with --prefix")
         if not prefix:
             raise click.UsageError("--prefix is empty, which would be every key: give what the keys begin with")
-        count = client.request(lambda i, t: msg.DeletePrefixRequest(i, t, prefix), msg.CountAnswer).count
+        count = client.request(msg.DeletePrefixRequest, prefix).count
         print_result(as_json, {"done": True, "keys": count}, f"{counted(count)} removed")
         if not count:
             hint_at_prefix(prefix, f"--prefix {prefix.rstrip('*')}")
         return
     name = encode_key(read(key or "", literal_key))
     if if_revision is None:
-        held = client.request(lambda i, t: msg.DeleteRequest(i, t, name), msg.ConditionAnswer).held
+        held = client.request(msg.DeleteRequest, name).held
         why = f"there is no key {key!r}"
     else:
-        held = client.request(lambda i, t: msg.DeleteIfRequest(i, t, name, if_revision), msg.ConditionAnswer).held
+        held = client.request(msg.DeleteIfRequest, name, if_revision).held
         why = f"not deleted: {key!r} is not at revision {if_revision}, or does not exist"
     if as_json:
         print_json({"done": held})
@@ -303,19 +301,15 @@ def _pages(
     A node disconnects a client that has stopped reading, for instance while a pager is waiting for the user. The next
     page then starts after the last key received.
     """
-    kind = msg.ListEntriesRequest if values else msg.ListKeysRequest
-    answer: type[msg.EntriesAnswer | msg.KeysAnswer] = msg.EntriesAnswer if values else msg.KeysAnswer
+    kind: Callable[..., Asks[Any]] = msg.ListEntriesRequest if values else msg.ListKeysRequest
     left = limit
     while left is None or left > 0:
         wanted = msg.PAGE_MAX if left is None else min(left, msg.PAGE_MAX)
         count = 0
         with connect() as client:
             try:
-                for part in client.stream(lambda i, t: kind(i, t, prefix, after, wanted, linearizable), answer):  # noqa: B023
-                    if isinstance(part, msg.EntriesAnswer):
-                        entries = part.entries
-                    else:
-                        entries = [msg.EncodedEntry(key, None) for key in part.keys]
+                for part in client.stream(kind, prefix, after, wanted, linearizable):
+                    entries = part.entries if values else [msg.EncodedEntry(key, None) for key in part.keys]
                     yield from (entry for entry in entries if entry.value is not None or not values)
                     count += len(entries)
                     after = entries[-1].key

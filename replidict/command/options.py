@@ -51,7 +51,7 @@ PATH = _Path(path_type=Path)
 def hint_without_leader(client: Client, what: str) -> None:
     """Print a hint on standard error if the node has no leader, because its copy may then be out of date."""
     with suppress(ReplidictError):
-        if client.request(msg.GetStatusRequest, msg.StatusAnswer).status.leader is None:
+        if client.request(msg.GetStatusRequest).status.leader is None:
             click.echo(f"Hint: this node has no leader now, so {what}", err=True)
 
 

@@ -9,6 +9,9 @@ Rules:
    an unknown request type. So each newer type declares its minimum feature level in `since`, and clients don't send it
    to nodes with a lower level.
 
+4. Each request declares the type of its `answer`, and the `pool` of threads that handles it. If that type is a
+   `PartialAnswer`, any number of them are followed by a `DoneAnswer`.
+
 Keys and values are encoded with the built-in codec, whatever codec the node uses.
 """
 
@@ -32,300 +35,11 @@ _Text = Annotated[str, msgspec.Meta(max_length=300)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=1000)]
 _JobState = Literal["waiting", "delayed", "running", "failed"]
 
+Pool = Literal["waits", "changes", "looks", "lists", "copies", "watches"]
+"""The pools of threads that handle requests (see `server.request_handler.POOLS`)."""
 
-class _Request(msgspec.Struct, frozen=True, array_like=True):
-    """The common fields of all requests. `timeout` is in seconds."""
 
-    since: ClassVar[int] = 2
-    """The feature level of the first release that supports the request."""
-
-    id: Number
-    timeout: _Seconds
-
-
-class WriteRequest(_Request, frozen=True):
-    """A request that changes something. If it gets no answer, it may or may not have been carried out."""
-
-
-class GetRequest(_Request, frozen=True, tag=1):
-    """Get the value of a key, either with a linearizable read or from this node's copy. Answer: `ValueAnswer`."""
-
-    key: bytes
-    linearizable: bool
-
-
-class SetRequest(WriteRequest, frozen=True, tag=2):
-    """Store a value. Answer: `RevisionAnswer`."""
-
-    key: bytes
-    value: bytes
-
-
-class AddRequest(WriteRequest, frozen=True, tag=3):
-    """Store a value if the key is absent. Answer: `ConditionAnswer`."""
-
-    key: bytes
-    value: bytes
-
-
-class ReplaceRequest(WriteRequest, frozen=True, tag=4):
-    """Store a value if the current one has this revision. Answer: `ConditionAnswer`."""
-
-    key: bytes
-    value: bytes
-    revision: Number
-
-
-class DeleteRequest(WriteRequest, frozen=True, tag=5):
-    """Remove a key. Answer: `ConditionAnswer`, which says whether the key existed."""
-
-    key: bytes
-
-
-class ListKeysRequest(_Request, frozen=True, tag=6):
-    """List the keys that begin with `prefix`, starting after the key `after`.
-
-    Strings are sorted by code point. If `prefix` is empty, the non-string keys follow, sorted by their bytes. Answers:
-    `KeysAnswer`, `DoneAnswer`.
-    """
-
-    prefix: str
-    after: bytes | None
-    limit: _Limit
-    linearizable: bool
-
-
-class GetStatusRequest(_Request, frozen=True, tag=7):
-    """Get the node's status. Answer: `StatusAnswer`."""
-
-
-class GetMembersRequest(_Request, frozen=True, tag=8):
-    """List the members of the cluster. Answer: `MembersAnswer`."""
-
-
-class AddPeerRequest(WriteRequest, frozen=True, tag=9):
-    """Add a member. Answer: `DoneAnswer`."""
-
-    address: _Text
-    voter: bool
-
-
-class RemovePeerRequest(WriteRequest, frozen=True, tag=10):
-    """Remove a member. Answer: `DoneAnswer`."""
-
-    address: _Text
-    force: bool
-
-
-class TransferRequest(WriteRequest, frozen=True, tag=11):
-    """Transfer leadership to another voter. Answer: `DoneAnswer`."""
-
-    to: _Text | None
-
-
-class JoinRequest(WriteRequest, frozen=True, tag=12):
-    """Sent by a new node, whose directory is still empty, to join the cluster. Answer: `JoinedAnswer`."""
-
-    address: _Text
-    node_id: _Text
-    voter: bool
-    level: Number
-    version: _Text
-    voter_count: Number = 0
-    """The value that the node was started with, or 0 if it was started without `discover`."""
-
-
-class BackupRequest(_Request, frozen=True, tag=13):
-    """Back up the node's state. Answers: `PieceAnswer`, `DoneAnswer`."""
-
-
-class SupersedeRequest(WriteRequest, frozen=True, tag=14):
-    """Sent by the founder of a recovered cluster, to tell a member of the old cluster about the recovery (see
-    `raft.elections`). Answer: `DoneAnswer` if the member trusts the founder and has no leader."""
-
-    cluster_id: _Text
-    """The id of the old cluster."""
-    node_id: _Text
-    """The founder's node id in the old cluster."""
-    address: _Text
-    """The founder's address in the old cluster."""
-    index: Number
-    """The log index of the last configuration of the old cluster that the founder knew."""
-    successor: _Text
-    """The id of the new cluster."""
-    founder: _Text
-    """The founder's address in the new cluster."""
-    at: _Text
-    """The time of the recovery (ISO 8601)."""
-
-
-class WatchRequest(_Request, frozen=True, tag=15):
-    """Watch the changes to one key, to all string keys with a prefix, or to all keys. The watch begins after the
-    revision `after` or, if `after` is None, with the next change.
-
-    Answers: `EventsAnswer`. The first one has no events and says at which revision the watch begins. The watch ends
-    only with a `FailedAnswer`.
-    """
-
-    key: bytes | None
-    prefix: str | None
-    after: Number | None
-
-
-class IncrementRequest(WriteRequest, frozen=True, tag=16):
-    """Add `by` to the number under a key, or to `default` if the key is absent. Answer: `SumAnswer`."""
-
-    key: bytes
-    by: bytes
-    default: bytes
-
-
-class GetLocksRequest(_Request, frozen=True, tag=20):
-    """List the holders of all locks, from this node's copy. Answer: `LocksAnswer`."""
-
-
-class BreakLockRequest(WriteRequest, frozen=True, tag=21):
-    """Take a lock away from the holder with this token. Answer: `ConditionAnswer`, which says whether there was such a
-    holder."""
-
-    name: Annotated[str, msgspec.Meta(max_length=1000)]
-    token: Number
-
-
-class SetWithTtlRequest(WriteRequest, frozen=True, tag=22):
-    """Store a value that expires after `ttl` seconds.
-
-    If `if_absent` is true, the value is stored only if the key is absent. If `if_revision` is given, the value is
-    stored only if the current one has this revision. `ttl` is not a field of `SetRequest`, because release 0.2.0 would
-    ignore it and store the value for ever. Answer: `ConditionAnswer` if there is a condition, otherwise
-    `RevisionAnswer`.
-    """
-
-    key: bytes
-    value: bytes
-    ttl: Annotated[float, msgspec.Meta(gt=0)]
-    if_absent: bool = False
-    if_revision: Number | None = None
-
-
-class ListEntriesRequest(ListKeysRequest, frozen=True, tag=23):
-    """List keys like `ListKeysRequest`, with their values. Answers: `EntriesAnswer`, `DoneAnswer`."""
-
-    since = 3
-
-
-class ExportRequest(_Request, frozen=True, tag=24):
-    """Get all entries as of one moment, in order of insertion. If `prefix` is not empty, get only those with str keys
-    that begin with it. Answers: `EntriesAnswer`, `DoneAnswer`."""
-
-    since = 3
-    prefix: str
-
-
-class SetManyRequest(WriteRequest, frozen=True, tag=25):
-    """Store several entries with a single command, which the node never splits. `entries` was encoded by
-    `encode_entries`. Answer: `RevisionAnswer`."""
-
-    since = 3
-    entries: bytes
-
-
-class DeletePrefixRequest(WriteRequest, frozen=True, tag=26):
-    """Remove the str keys that begin with a prefix, as one command. Answer: `CountAnswer`."""
-
-    since = 3
-    prefix: str
-
-
-class GetLimitsRequest(_Request, frozen=True, tag=27):
-    """Get the limits on keys and values. Answer: `LimitsAnswer`."""
-
-    since = 3
-
-
-class CheckEntriesRequest(_Request, frozen=True, tag=28):
-    """Fail if any of these keys already exists with a different value: that value may be a job or a stream entry.
-    `entries` is as in `SetManyRequest`. Answer: `DoneAnswer`."""
-
-    since = 3
-    entries: bytes
-
-
-class ListJobsRequest(_Request, frozen=True, tag=40):
-    """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Answers: `EntriesAnswer`, in
-    which every entry has a `job`, and `DoneAnswer`."""
-
-    since = 4
-    prefix: _Name
-    state: _JobState | None
-
-
-class ListQueuesRequest(_Request, frozen=True, tag=42):
-    """List the prefixes of all queues in this node's copy, encoded as keys. Answers: `KeysAnswer`, `DoneAnswer`."""
-
-    since = 4
-
-
-class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
-    """Retry a failed job, or cancel a job. Answer: `ConditionAnswer`, which says whether there was such a job."""
-
-    since = 4
-    prefix: _Name
-    number: Number
-    change: Literal["retry", "cancel"]
-
-
-class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
-    """Remove a key if its value has this revision. `revision` is not a field of `DeleteRequest`, because earlier
-    releases would ignore it and remove the key anyway. Answer: `ConditionAnswer`."""
-
-    since = 4
-    key: bytes
-    revision: Number
-
-
-class DiscoverRequest(_Request, frozen=True, tag=50):
-    """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
-    its cluster and its address. Answer: `DiscoverAnswer`."""
-
-    since = 4
-    founding: Founding | None = None
-    cluster_id: _Text = ""
-    address: _Text = ""
-
-
-Request = (
-    GetRequest
-    | SetRequest
-    | AddRequest
-    | ReplaceRequest
-    | DeleteRequest
-    | ListKeysRequest
-    | GetStatusRequest
-    | GetMembersRequest
-    | AddPeerRequest
-    | RemovePeerRequest
-    | TransferRequest
-    | JoinRequest
-    | BackupRequest
-    | SupersedeRequest
-    | WatchRequest
-    | IncrementRequest
-    | GetLocksRequest
-    | BreakLockRequest
-    | SetWithTtlRequest
-    | ListEntriesRequest
-    | ExportRequest
-    | SetManyRequest
-    | DeletePrefixRequest
-    | GetLimitsRequest
-    | CheckEntriesRequest
-    | ListJobsRequest
-    | ListQueuesRequest
-    | ChangeJobRequest
-    | DiscoverRequest
-    | DeleteIfRequest
-)
+# -- answers -----------------------------------------------------------------------------------------------------------
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
@@ -339,13 +53,11 @@ class DoneAnswer(_Answer, frozen=True, tag=1):
 
 
 class FailedAnswer(_Answer, frozen=True, tag=2):
-    """The request failed. `error` is the name of a class in `replidict.errors`, or `ValueError`, and `text` is its
-    message."""
+    """The request failed. `error` and the other fields come from `failures.pack`."""
 
     error: _Text
     text: str
     numbers: list[int] = []
-    """The other arguments of the exception. Only `HistoryLost` has any."""
 
 
 class ValueAnswer(_Answer, frozen=True, tag=3):
@@ -510,6 +222,360 @@ Answer = (
 )
 PartialAnswer = KeysAnswer | PieceAnswer | EventsAnswer | EntriesAnswer
 """Answers that are never the final answer to a request (rule 2)."""
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+class _Request(msgspec.Struct, frozen=True, array_like=True):
+    """The common fields of all requests. `timeout` is in seconds."""
+
+    since: ClassVar[int] = 2
+    """The feature level of the first release that supports the request."""
+    pool: ClassVar[Pool] = "waits"
+
+    id: Number
+    timeout: _Seconds
+
+
+class WriteRequest(_Request, frozen=True):
+    """A request that changes something. If it gets no answer, it may or may not have been carried out."""
+
+
+class GetRequest(_Request, frozen=True, tag=1):
+    """Get the value of a key, either with a linearizable read or from this node's copy."""
+
+    answer = ValueAnswer
+    pool = "looks"
+    key: bytes
+    linearizable: bool
+
+
+class SetRequest(WriteRequest, frozen=True, tag=2):
+    """Store a value."""
+
+    answer = RevisionAnswer
+    key: bytes
+    value: bytes
+
+
+class AddRequest(WriteRequest, frozen=True, tag=3):
+    """Store a value if the key is absent."""
+
+    answer = ConditionAnswer
+    key: bytes
+    value: bytes
+
+
+class ReplaceRequest(WriteRequest, frozen=True, tag=4):
+    """Store a value if the current one has this revision."""
+
+    answer = ConditionAnswer
+    key: bytes
+    value: bytes
+    revision: Number
+
+
+class DeleteRequest(WriteRequest, frozen=True, tag=5):
+    """Remove a key. The answer says whether the key existed."""
+
+    answer = ConditionAnswer
+    key: bytes
+
+
+class Listing(_Request, frozen=True):
+    """List the keys that begin with `prefix`, starting after the key `after`.
+
+    Strings are sorted by code point. If `prefix` is empty, the non-string keys follow, sorted by their bytes.
+    """
+
+    pool = "lists"
+    prefix: str
+    after: bytes | None
+    limit: _Limit
+    linearizable: bool
+
+
+class ListKeysRequest(Listing, frozen=True, tag=6):
+    """List only the keys."""
+
+    answer = KeysAnswer
+
+
+class GetStatusRequest(_Request, frozen=True, tag=7):
+    """Get the node's status."""
+
+    answer = StatusAnswer
+
+
+class GetMembersRequest(_Request, frozen=True, tag=8):
+    """List the members of the cluster."""
+
+    answer = MembersAnswer
+    pool = "looks"
+
+
+class AddPeerRequest(WriteRequest, frozen=True, tag=9):
+    """Add a member."""
+
+    answer = DoneAnswer
+    pool = "changes"
+    address: _Text
+    voter: bool
+
+
+class RemovePeerRequest(WriteRequest, frozen=True, tag=10):
+    """Remove a member."""
+
+    answer = DoneAnswer
+    pool = "changes"
+    address: _Text
+    force: bool
+
+
+class TransferRequest(WriteRequest, frozen=True, tag=11):
+    """Transfer leadership to another voter."""
+
+    answer = DoneAnswer
+    pool = "changes"
+    to: _Text | None
+
+
+class JoinRequest(WriteRequest, frozen=True, tag=12):
+    """Sent by a new node, whose directory is still empty, to join the cluster."""
+
+    answer = JoinedAnswer
+    pool = "changes"
+    address: _Text
+    node_id: _Text
+    voter: bool
+    level: Number
+    version: _Text
+    voter_count: Number = 0
+    """The value that the node was started with, or 0 if it was started without `discover`."""
+
+
+class BackupRequest(_Request, frozen=True, tag=13):
+    """Back up the node's state."""
+
+    answer = PieceAnswer
+    pool = "copies"
+
+
+class SupersedeRequest(WriteRequest, frozen=True, tag=14):
+    """Sent by the founder of a recovered cluster, to tell a member of the old cluster about the recovery (see
+    `raft.elections`). It succeeds if the member trusts the founder and has no leader."""
+
+    answer = DoneAnswer
+    pool = "looks"
+    cluster_id: _Text
+    """The id of the old cluster."""
+    node_id: _Text
+    """The founder's node id in the old cluster."""
+    address: _Text
+    """The founder's address in the old cluster."""
+    index: Number
+    """The log index of the last configuration of the old cluster that the founder knew."""
+    successor: _Text
+    """The id of the new cluster."""
+    founder: _Text
+    """The founder's address in the new cluster."""
+    at: _Text
+    """The time of the recovery (ISO 8601)."""
+
+
+class WatchRequest(_Request, frozen=True, tag=15):
+    """Watch the changes to one key, to all string keys with a prefix, or to all keys. The watch begins after the
+    revision `after` or, if `after` is None, with the next change.
+
+    The first answer has no events and says at which revision the watch begins. The watch ends only with a
+    `FailedAnswer`.
+    """
+
+    answer = EventsAnswer
+    pool = "watches"
+    key: bytes | None
+    prefix: str | None
+    after: Number | None
+
+
+class IncrementRequest(WriteRequest, frozen=True, tag=16):
+    """Add `by` to the number under a key, or to `default` if the key is absent."""
+
+    answer = SumAnswer
+    key: bytes
+    by: bytes
+    default: bytes
+
+
+class GetLocksRequest(_Request, frozen=True, tag=20):
+    """List the holders of all locks, from this node's copy."""
+
+    answer = LocksAnswer
+    pool = "looks"
+
+
+class BreakLockRequest(WriteRequest, frozen=True, tag=21):
+    """Take a lock away from the holder with this token. The answer says whether there was such a holder."""
+
+    answer = ConditionAnswer
+    name: Annotated[str, msgspec.Meta(max_length=1000)]
+    token: Number
+
+
+class SetWithTtlRequest(WriteRequest, frozen=True, tag=22):
+    """Store a value that expires after `ttl` seconds.
+
+    If `if_absent` is true, the value is stored only if the key is absent. If `if_revision` is given, the value is
+    stored only if the current one has this revision. `ttl` is not a field of `SetRequest`, because release 0.2.0 would
+    ignore it and store the value for ever.
+    """
+
+    key: bytes
+    value: bytes
+    ttl: Annotated[float, msgspec.Meta(gt=0)]
+    if_absent: bool = False
+    if_revision: Number | None = None
+
+    @property
+    def answer(self) -> type[ConditionAnswer | RevisionAnswer]:
+        """The type of the answer, which depends on whether there is a condition."""
+        return ConditionAnswer if self.if_absent or self.if_revision is not None else RevisionAnswer
+
+
+class ListEntriesRequest(Listing, frozen=True, tag=23):
+    """List the keys with their values."""
+
+    since = 3
+    answer = EntriesAnswer
+
+
+class ExportRequest(_Request, frozen=True, tag=24):
+    """Get all entries as of one moment, in order of insertion. If `prefix` is not empty, get only those with str keys
+    that begin with it."""
+
+    since = 3
+    answer = EntriesAnswer
+    pool = "copies"
+    prefix: str
+
+
+class SetManyRequest(WriteRequest, frozen=True, tag=25):
+    """Store several entries with a single command, which the node never splits. `entries` was encoded by
+    `encode_entries`."""
+
+    since = 3
+    answer = RevisionAnswer
+    entries: bytes
+
+
+class DeletePrefixRequest(WriteRequest, frozen=True, tag=26):
+    """Remove the str keys that begin with a prefix, as one command."""
+
+    since = 3
+    answer = CountAnswer
+    prefix: str
+
+
+class GetLimitsRequest(_Request, frozen=True, tag=27):
+    """Get the limits on keys and values."""
+
+    since = 3
+    answer = LimitsAnswer
+    pool = "looks"
+
+
+class CheckEntriesRequest(_Request, frozen=True, tag=28):
+    """Fail if any of these keys already exists with a different value: that value may be a job or a stream entry.
+    `entries` is as in `SetManyRequest`."""
+
+    since = 3
+    answer = DoneAnswer
+    entries: bytes
+
+
+class ListJobsRequest(_Request, frozen=True, tag=40):
+    """List the jobs of a queue in this state, or all its jobs, with a linearizable read. Every entry has a `job`."""
+
+    since = 4
+    answer = EntriesAnswer
+    pool = "copies"
+    prefix: _Name
+    state: _JobState | None
+
+
+class ListQueuesRequest(_Request, frozen=True, tag=42):
+    """List the prefixes of all queues in this node's copy, encoded as keys."""
+
+    since = 4
+    answer = KeysAnswer
+    pool = "lists"
+
+
+class ChangeJobRequest(WriteRequest, frozen=True, tag=41):
+    """Retry a failed job, or cancel a job. The answer says whether there was such a job."""
+
+    since = 4
+    answer = ConditionAnswer
+    prefix: _Name
+    number: Number
+    change: Literal["retry", "cancel"]
+
+
+class DeleteIfRequest(WriteRequest, frozen=True, tag=43):
+    """Remove a key if its value has this revision. `revision` is not a field of `DeleteRequest`, because earlier
+    releases would ignore it and remove the key anyway."""
+
+    since = 4
+    answer = ConditionAnswer
+    key: bytes
+    revision: Number
+
+
+class DiscoverRequest(_Request, frozen=True, tag=50):
+    """Sent by a node with `discover=`, to get another node's report and, with `founding`, its promise. A member names
+    its cluster and its address."""
+
+    since = 4
+    answer = DiscoverAnswer
+    pool = "looks"
+    founding: Founding | None = None
+    cluster_id: _Text = ""
+    address: _Text = ""
+
+
+Request = (
+    GetRequest
+    | SetRequest
+    | AddRequest
+    | ReplaceRequest
+    | DeleteRequest
+    | ListKeysRequest
+    | GetStatusRequest
+    | GetMembersRequest
+    | AddPeerRequest
+    | RemovePeerRequest
+    | TransferRequest
+    | JoinRequest
+    | BackupRequest
+    | SupersedeRequest
+    | WatchRequest
+    | IncrementRequest
+    | GetLocksRequest
+    | BreakLockRequest
+    | SetWithTtlRequest
+    | ListEntriesRequest
+    | ExportRequest
+    | SetManyRequest
+    | DeletePrefixRequest
+    | GetLimitsRequest
+    | CheckEntriesRequest
+    | ListJobsRequest
+    | ListQueuesRequest
+    | ChangeJobRequest
+    | DiscoverRequest
+    | DeleteIfRequest
+)
 
 decode_request = msgspec.msgpack.Decoder(Request).decode
 decode_answer = msgspec.msgpack.Decoder(Answer).decode

@@ -19,9 +19,8 @@ from typing import Any
 
 import msgspec
 
-from replidict import errors
-from replidict.errors import ReplidictError
 from replidict.options import VOTER_COUNT, Options
+from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember, TransferTo
 from replidict.status import Member, Status
 
@@ -310,6 +309,12 @@ class Reply(_AttachMessage, frozen=True, tag=7):
     error: str = ""
     text: str = ""
 
+    @classmethod
+    def failed(cls, number: int, error: Exception) -> Reply:
+        """Return the answer to a request that has raised an error."""
+        name, text, _ = pack(error)
+        return cls(number, error=name, text=text)
+
 
 class Logged(_AttachMessage, frozen=True, tag=8):
     """A log record of the node process."""
@@ -351,22 +356,3 @@ decode_convert = msgspec.msgpack.Decoder(Convert).decode
 decode_converted = msgspec.msgpack.Decoder(Converted).decode
 decode_discovered = msgspec.msgpack.Decoder(Discovered).decode
 decode_settings = msgspec.msgpack.Decoder(NodeSettings).decode
-
-
-def error_reply(number: int, error: ReplidictError | ValueError | OSError) -> Reply:
-    """Return the answer to a request that has raised an error."""
-    return Reply(number, error=type(error).__name__, text=str(error))
-
-
-def raise_error(reply: Reply) -> None:
-    """Raise the error that an answer reports, if any. Unknown error names become `ReplidictError`."""
-    if reply.error:
-        raise _OTHERS.get(reply.error, getattr(errors, reply.error, ReplidictError))(reply.text)
-
-
-class AttachOnlyError(ReplidictError):
-    """The directory belongs to a member of a cluster, and the program has not given its `address`. So the program can't
-    run the node itself. It can only attach while another program runs the node."""
-
-
-_OTHERS: dict[str, type[Exception]] = {each.__name__: each for each in (ValueError, FileExistsError, AttachOnlyError)}

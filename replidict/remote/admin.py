@@ -17,6 +17,7 @@ from collections.abc import Callable
 from replidict.copy.calls import rounded
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, raise_copy, waits_for_itself
 from replidict.protocol import copy_messages as msg
+from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import Change, TransferTo
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.runtime.threads import Latch, clock, in_node_thread
@@ -88,6 +89,6 @@ class RemoteAdmin:
             if not lasting or last_status is None or clock() > last_status.at + GRACE + self._timeout:
                 return None
         reply = answers[0]
-        if reply is not None:
-            msg.raise_error(reply)
+        if reply is not None and reply.error:
+            raise unpack(reply.error, reply.text)
         return reply

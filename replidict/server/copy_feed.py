@@ -139,7 +139,7 @@ class CopyFeed(ABC, Generic[Served]):
         if isinstance(request, msg.AskIndex):
             self._node.engine.read_index.ask(lambda index: self._reply(process, msg.Reply(number, index)))
         elif not self._workers.put((id(process), number), partial(self._serve, process, request)):
-            self._reply(process, msg.Reply(number, error="ReplidictError", text=NO_THREAD))
+            self._reply(process, msg.Reply.failed(number, ReplidictError(NO_THREAD)))
         self._request_full_step()
 
     def _reply(self, process: Served, reply: msg.Reply) -> None:
@@ -324,11 +324,11 @@ class CopyFeed(ABC, Generic[Served]):
         try:
             reply = self._reply_to(request)
         except (ReplidictError, ValueError, OSError) as error:
-            reply = msg.error_reply(request.number, error)
+            reply = msg.Reply.failed(request.number, error)
         except Exception:
             logger.exception("%s: could not do what a process asked", self._node.engine.address)
             why = "an internal error of the process that runs the node: see its log"
-            reply = msg.Reply(request.number, error="ReplidictError", text=why)
+            reply = msg.Reply.failed(request.number, ReplidictError(why))
         with suppress(ReplidictError):  # raised if the node has stopped, which closes the connection
             self._node.call(lambda: self._reply(process, reply))
 

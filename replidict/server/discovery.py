@@ -24,7 +24,7 @@ from typing import NamedTuple, TypeVar
 from replidict.client import Client
 from replidict.errors import ClosedError, ReplidictError, printable
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest, StatusAnswer
+from replidict.protocol.client_messages import DiscoverAnswer, DiscoverRequest, GetStatusRequest
 from replidict.protocol.discovery_messages import Founding, NodeReport
 from replidict.raft.elections import LEADERLESS_TIMEOUTS
 from replidict.raft.founding import Ask, Join, Newcomer, two_clusters
@@ -152,7 +152,7 @@ class Discovery(HelperThread):
     def _report_of(self, founding: Founding | None, client: Client) -> NodeReport:
         if client.cluster_id:  # the handshake says enough, and a member may have a release without `DiscoverRequest`
             return NodeReport(client.node_id, client.node_address, client.cluster_id)
-        return client.request(partial(DiscoverRequest, founding=founding), DiscoverAnswer).report
+        return client.request(DiscoverRequest, founding=founding).report
 
     def _join(self, step: Join, client: Client) -> InitialState:
         if client.cluster_id != step.cluster_id:
@@ -193,7 +193,7 @@ class Discovery(HelperThread):
         )
         is_needed = engine.state.leader is None if client.cluster_id == own else other is not None and other.stays
         if is_needed and client.level >= DiscoverRequest.since:
-            answer = client.request(partial(DiscoverRequest, cluster_id=own, address=self._address), DiscoverAnswer)
+            answer = client.request(DiscoverRequest, cluster_id=own, address=self._address)
             if answer.members is not None and answer.report.cluster_id == own:
                 self._node.call_and_wait(partial(engine.on_non_member, answer.members))
         return other
@@ -207,7 +207,7 @@ class Discovery(HelperThread):
             > 2 * LEADERLESS_TIMEOUTS * state.options.election_timeout
         ):
             return True
-        return state.leader is not None and client.request(GetStatusRequest, StatusAnswer).status.leader is not None
+        return state.leader is not None and client.request(GetStatusRequest).status.leader is not None
 
 
 def _is_other(cluster_id: str, node: RaftNode) -> bool:

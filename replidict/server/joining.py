@@ -71,7 +71,8 @@ class Joiner:
     def ask(self, client: Client, node_id: str, seconds: float) -> InitialState:
         """Ask once to be admitted. Raises the error that the member reports."""
         who = self.address, node_id, self.voter, *THIS, self.voter_count
-        reply = client.request(lambda i, t: msg.JoinRequest(i, t, *who), msg.JoinedAnswer, timeout=seconds)
+        client.timeout = seconds
+        reply = client.request(msg.JoinRequest, *who)
         logger.info("%s: admitted by %s to a cluster of %s", self.address, self.member, ", ".join(reply.voters))
         members = reply.voters, reply.learners, reply.node_ids, reply.readers, reply.autopilot
         return InitialState(reply.cluster_id, node_id, schema.Members(reply.index, *members))

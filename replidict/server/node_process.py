@@ -31,6 +31,7 @@ from replidict.errors import ReplidictError
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.options import NO_NETWORK
 from replidict.protocol import copy_messages as msg
+from replidict.protocol.failures import AttachOnlyError
 from replidict.runtime.threads import clock
 from replidict.server.attached_processes import NodeProcessState
 from replidict.server.codec_relay import RelayedCodec
@@ -60,7 +61,7 @@ def open_shared(directory: Directory, process: NodeProcessState, codec: Codec, s
     try:
         open_it = opener(settings, codec, source)
         if settings.address == NO_NETWORK and member_of(directory.path) not in (None, NO_NETWORK):
-            raise msg.AttachOnlyError
+            raise AttachOnlyError
     except BaseException:
         directory.close()
         raise
@@ -97,7 +98,7 @@ def run(channel: socket.socket, lock: list[int]) -> None:
         runner = open_shared(Directory(path, lock), process, process.codec or DEFAULT_CODEC, source)
         answer = msg.Reply(0)
     except (ReplidictError, ValueError) as error:
-        answer = msg.error_reply(0, error)
+        answer = msg.Reply.failed(0, error)
     with suppress(OSError):  # raised if the program has exited, or has found another node process
         channel.sendall(ANSWER_MARK + msg.encode(answer))
         channel.shutdown(socket.SHUT_WR)  # closing is not enough: PyInstaller's bootloader has the socket open, too

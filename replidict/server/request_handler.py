@@ -12,11 +12,10 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from replidict import errors
 from replidict.copy.calls import Prepared
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.key_ranges import keys_in_order
@@ -24,7 +23,7 @@ from replidict.copy.leases import milliseconds
 from replidict.copy.reads import confirm
 from replidict.copy.waiting import Waiter, run
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.errors import HistoryLost, NotCommitted, ReadTimeout, ReplidictError, brief, printable
+from replidict.errors import NotCommitted, ReadTimeout, ReplidictError, brief, printable
 from replidict.machine import commands as cmd
 from replidict.machine.codec import Codec, FaithfulCodec, decode, decode_key, encode, encode_key, value_of
 from replidict.machine.custom_codec import labelled
@@ -40,6 +39,7 @@ from replidict.operations.queues import adopting, change_job, jobs_of
 from replidict.operations.value_codec import ValueCodec
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import Answer, EncodedEvent, EventsAnswer, Request, WatchRequest
+from replidict.protocol.failures import pack
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import Workers, clock
@@ -143,28 +143,16 @@ def _parts(number: int, found: Found, plain: Plain) -> Generator[EventsAnswer]:
 
 logger = Logger(__name__)
 
-POOLS = {"waits": 16, "changes": 4, "looks": 4, "lists": 4, "copies": 2, "watches": CLIENTS_MAX}
+POOLS: dict[msg.Pool, int] = {"waits": 16, "changes": 4, "looks": 4, "lists": 4, "copies": 2, "watches": CLIENTS_MAX}
 """The maximum number of threads for each kind of request:
 
-- `waits`: requests that wait for a majority
+- `waits`: requests that wait for a majority, including all linearizable reads
 - `changes`: changes to the cluster's members
 - `looks`: requests that are answered quickly from this node's memory
 - `lists`: listings of keys
 - `copies`: backups, exports and listings of jobs
 - `watches`: requests to watch the dict
 """
-
-_REQUESTS = {
-    "changes": (msg.AddPeerRequest, msg.RemovePeerRequest, msg.TransferRequest, msg.JoinRequest),
-    "looks": (
-        msg.GetRequest, msg.GetMembersRequest, msg.SupersedeRequest, msg.GetLocksRequest, msg.GetLimitsRequest,
-        msg.DiscoverRequest,
-    ),
-    "lists": (msg.ListKeysRequest, msg.ListQueuesRequest),
-    "copies": (msg.BackupRequest, msg.ExportRequest, msg.ListJobsRequest),
-    "watches": (msg.WatchRequest,),
-}  # fmt: skip
-"""The request types that each pool handles. All other requests, and all linearizable reads, go to `waits`."""
 
 NO_THREAD = "this node can't start another thread: try again"
 FULL_PAUSE = 0.05  # seconds before retrying a send to a client whose buffer is full
@@ -177,6 +165,21 @@ ASKED = "asked-"
 _ID = re.compile("[0-9a-f]{32}")
 
 T = TypeVar("T")
+
+
+class _Call(NamedTuple):
+    """The client that has made a request, and the time at which the request's timeout expires."""
+
+    client: int
+    deadline: float
+
+    @property
+    def left(self) -> float:
+        return max(self.deadline - clock(), 0.0)
+
+
+Handler = Callable[[Any, _Call], Answer | Iterator[Answer] | None]
+"""Handles a request. Returns its answer, its partial answers, or None if it has no result."""
 
 
 class RequestHandler:
@@ -203,6 +206,37 @@ class RequestHandler:
             node, Keyspace(node, self._options), ValueCodec(codec, self._options)
         )
         self._pools = {name: Workers(f"replidict {node.engine.address} {name}", most) for name, most in POOLS.items()}
+        self._handlers: dict[type, Handler] = {
+            msg.GetRequest: self._get,
+            msg.SetRequest: self._set,
+            msg.AddRequest: partial(self._set, if_absent=True),
+            msg.ReplaceRequest: lambda request, call: self._set(request, call, if_revision=request.revision),
+            msg.SetWithTtlRequest: self._set_with_ttl,
+            msg.SetManyRequest: self._set_many,
+            msg.IncrementRequest: self._increment,
+            msg.DeleteRequest: self._delete,
+            msg.DeleteIfRequest: lambda request, call: self._delete(request, call, request.revision),
+            msg.DeletePrefixRequest: self._delete_prefix,
+            msg.ListKeysRequest: self._keys,
+            msg.ListEntriesRequest: self._entries,
+            msg.CheckEntriesRequest: self._check_entries,
+            msg.ExportRequest: self._export,
+            msg.WatchRequest: self._watch,
+            msg.GetLimitsRequest: self._limits,
+            msg.GetLocksRequest: lambda request, _: msg.LocksAnswer(request.id, list(node.lock_infos())),
+            msg.BreakLockRequest: self._break_lock,
+            msg.ListQueuesRequest: self._queues,
+            msg.ListJobsRequest: self._jobs,
+            msg.ChangeJobRequest: self._change_job,
+            msg.GetMembersRequest: lambda request, _: msg.MembersAnswer(request.id, list(cluster.members())),
+            msg.AddPeerRequest: self._add_peer,
+            msg.RemovePeerRequest: self._remove_peer,
+            msg.TransferRequest: self._transfer,
+            msg.JoinRequest: self._admit,
+            msg.DiscoverRequest: lambda request, _: node.call_and_wait(partial(answer_to, request, node)),
+            msg.SupersedeRequest: self._on_successor,
+            msg.BackupRequest: self._backup,
+        }
         for left in directory.glob(f"{ASKED}*"):
             remove(left)  # an earlier process was killed during a backup
         clients.on_request, clients.on_over = self.on_request, self.on_over
@@ -211,8 +245,8 @@ class RequestHandler:
         """Answer a status request at once. Pass any other request to a worker thread."""
         if isinstance(request, msg.GetStatusRequest):
             self._end(client, msg.StatusAnswer(request.id, self._status()))
-        elif not self._put(client, request, clock() + request.timeout):
-            self._end(client, msg.FailedAnswer(request.id, "ReplidictError", NO_THREAD))
+        elif not self._put(request, _Call(client, clock() + request.timeout)):
+            self._end(client, _failed(request, ReplidictError(NO_THREAD)))
 
     def on_over(self, client: int, request: Request) -> None:
         """Refuse a request whose timeout has expired or whose client has disconnected, unless a thread is already
@@ -227,10 +261,11 @@ class RequestHandler:
     def _too_late(self, request: Request) -> msg.FailedAnswer:
         kind = NotCommitted if isinstance(request, msg.WriteRequest) else ReadTimeout
         why = f"{self._node.engine.address} was too busy to begin within {request.timeout:g} s"
-        return msg.FailedAnswer(request.id, kind.__name__, why)
+        return _failed(request, kind(why))
 
-    def _put(self, client: int, request: Request, deadline: float) -> bool:
-        return self._pools[_pool_of(request)].put((client, request.id), partial(self._serve, client, request, deadline))
+    def _put(self, request: Request, call: _Call) -> bool:
+        pool = self._pools["waits" if getattr(request, "linearizable", False) else request.pool]
+        return pool.put((call.client, request.id), partial(self._serve, request, call))
 
     def close(self) -> None:
         """Drop the queued requests, and accept no new ones. Requests in progress end when the node has stopped."""
@@ -244,24 +279,20 @@ class RequestHandler:
 
     # -- in a thread of a pool ----------------------------------------------------------------------------------------
 
-    def _serve(self, client: int, request: Request, deadline: float) -> None:
-        if deadline <= clock() and request.timeout:
-            self._send(client, self._too_late(request))
+    def _serve(self, request: Request, call: _Call) -> None:
+        if not call.left and request.timeout:
+            self._send(call.client, self._too_late(request))
             return
         try:
-            with closing(self._answers(client, request, deadline)) as answers:
+            with closing(self._answers(request, call)) as answers:
                 for answer in answers:
-                    if not self._send(client, answer):
+                    if not self._send(call.client, answer):
                         return
         except (ReplidictError, ValueError) as error:
-            name = type(error).__name__
-            known = name if hasattr(errors, name) or name == "ValueError" else "ReplidictError"
-            numbers = [error.oldest, error.current] if isinstance(error, HistoryLost) else []
-            self._send(client, msg.FailedAnswer(request.id, known, str(error), numbers))
+            self._send(call.client, _failed(request, error))
         except Exception:
             logger.exception("%s: could not do what a client asked", self._node.engine.address)
-            why = "an internal error of this node: see its log"
-            self._send(client, msg.FailedAnswer(request.id, "ReplidictError", why))
+            self._send(call.client, _failed(request, ReplidictError("an internal error of this node: see its log")))
 
     def _send(self, client: int, answer: Answer) -> bool:
         """Send an answer once there is room in the client's buffer. Returns False if the client has disconnected or the
@@ -277,104 +308,30 @@ class RequestHandler:
                 return done == "sent"
             time.sleep(FULL_PAUSE)
 
-    def _answers(self, client: int, request: Request, deadline: float) -> Generator[Answer]:
+    def _answers(self, request: Request, call: _Call) -> Generator[Answer]:
         """Handle a request, and yield its answers."""
-        left = max(deadline - clock(), 0.0)
-        match request:
-            case msg.ListKeysRequest() if request.linearizable:
-                run(self._node, Waiter.read_barrier, left)
-                if not self._put(client, replace(request, linearizable=False), deadline):
-                    raise ReplidictError(NO_THREAD)
-                return
-            case msg.WatchRequest():
-                waits = partial(self._clients.waits, client, request.id)
-                yield from changes_for(request, self._node, waits, self._plain)
-                return
-            case msg.ListEntriesRequest():
-                yield from self._entries(request)
-            case msg.ListKeysRequest():
-                for keys in in_parts(self._listed(request), len, KEYS_BYTES):
-                    yield msg.KeysAnswer(request.id, keys)
-            case msg.ExportRequest():
-                yield from self._export(request, left)
-            case msg.ListQueuesRequest():
-                prefixes = sorted(self._node.machine.coordination.queues.indexes.copy())
-                for keys in in_parts(map(encode_key, prefixes), len, KEYS_BYTES):
-                    yield msg.KeysAnswer(request.id, keys)
-            case msg.ListJobsRequest():
-                yield from self._jobs(request, left)
-            case msg.BackupRequest():
-                yield from self._backup(client, request)
-            case msg.AddPeerRequest():
-                self._cluster.change(AddMember(member_of(request.address), request.voter), left)
-            case msg.RemovePeerRequest():
-                self._cluster.change(RemoveMember(member_of(request.address), request.force), left)
-            case msg.TransferRequest():
-                self._cluster.hand_over(None if request.to is None else member_of(request.to), left)
-            case msg.SupersedeRequest():
-                self._on_successor(request)
-            case msg.CheckEntriesRequest():
-                self._check_entries(request, left)
-            case _:
-                yield self._answer(request, left)
-                return
-        yield msg.DoneAnswer(request.id)
-
-    def _answer(self, request: Request, left: float) -> Answer:
-        """Handle a request that has a single answer with a result."""
-        match request:
-            case msg.GetRequest():
-                return self._get(request, left)
-            case msg.SetRequest():
-                return self._set(request, left)
-            case msg.AddRequest():
-                return self._set(request, left, if_absent=True)
-            case msg.ReplaceRequest():
-                return self._set(request, left, if_revision=request.revision)
-            case msg.SetWithTtlRequest():
-                modifiers = Modifiers(milliseconds(ttl_of(request.ttl)))
-                return self._set(request, left, modifiers, request.if_absent, request.if_revision)
-            case msg.SetManyRequest():
-                return self._set_many(request, left)
-            case msg.IncrementRequest():
-                return self._increment(request, left)
-            case msg.DeleteRequest() | msg.DeleteIfRequest():
-                revision = request.revision if isinstance(request, msg.DeleteIfRequest) else ANY_REVISION
-                return msg.ConditionAnswer(
-                    request.id, run(self._node, self._operations.delete, decode_key(request.key), revision, left)
-                )
-            case msg.DeletePrefixRequest():
-                count = run(
-                    self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), left
-                )
-                return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
-            case msg.BreakLockRequest():
-                return msg.ConditionAnswer(
-                    request.id, run(self._node, self._operations.break_lock, request.name, request.token, left)
-                )
-            case msg.ChangeJobRequest():
-                change = (cmd.RetryJob if request.change == "retry" else cmd.CancelJob)(request.prefix, request.number)
-                return msg.ConditionAnswer(request.id, run(self._node, change_job, change, left))
-            case msg.GetLocksRequest():
-                return msg.LocksAnswer(request.id, list(self._node.lock_infos()))
-            case msg.GetLimitsRequest():
-                return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
-            case msg.GetMembersRequest():
-                return msg.MembersAnswer(request.id, list(self._cluster.members()))
-            case msg.DiscoverRequest():
-                return self._node.call_and_wait(partial(answer_to, request, self._node))
-            case msg.JoinRequest():
-                return self._admit(request, left)
-        raise AssertionError(request)
+        if isinstance(request, msg.Listing) and request.linearizable:
+            # Only wait here. The listing itself may be long, so it belongs in its own pool.
+            run(self._node, Waiter.read_barrier, call.left)
+            if not self._put(replace(request, linearizable=False), call):
+                raise ReplidictError(NO_THREAD)
+            return
+        result = self._handlers[type(request)](request, call)
+        if not isinstance(result, Iterator):
+            yield result or msg.DoneAnswer(request.id)
+            return
+        yield from result
+        if not isinstance(request, WatchRequest):  # a watch is never done
+            yield msg.DoneAnswer(request.id)
 
     # -- the dict -----------------------------------------------------------------------------------------------------
 
-    def _get(self, request: msg.GetRequest, left: float) -> Answer:
+    def _get(self, request: msg.GetRequest, call: _Call) -> Answer:
         key = decode_key(request.key)
         encoded_key(key, self._options)  # raises an error for an invalid key
         if request.linearizable:
-            run(self._node, Waiter.read_barrier, left)
-        self._node.await_copy(left)
+            run(self._node, Waiter.read_barrier, call.left)
+        self._node.await_copy(call.left)
         item = self._node.machine.find(key)
         if item is None:
             return msg.ValueAnswer(request.id, None, 0)
@@ -383,25 +340,49 @@ class RequestHandler:
     def _set(
         self,
         request: msg.SetRequest | msg.AddRequest | msg.ReplaceRequest | msg.SetWithTtlRequest,
-        left: float,
+        call: _Call,
         modifiers: Modifiers = PLAIN,
         if_absent: bool = False,
         if_revision: int | None = None,
     ) -> Answer:
         key, value = decode_key(request.key), decode(request.value)
         if if_absent:
-            return msg.ConditionAnswer(request.id, run(self._node, self._operations.add, key, value, modifiers, left))
+            return msg.ConditionAnswer(
+                request.id, run(self._node, self._operations.add, key, value, modifiers, call.left)
+            )
         if if_revision is not None:
             return msg.ConditionAnswer(
-                request.id, run(self._node, self._operations.replace, key, value, if_revision, modifiers, left)
+                request.id, run(self._node, self._operations.replace, key, value, if_revision, modifiers, call.left)
             )
-        revision = run(self._node, Waiter.write, self._operations.put(key, value, modifiers), left)
+        revision = run(self._node, Waiter.write, self._operations.put(key, value, modifiers), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _increment(self, request: msg.IncrementRequest, left: float) -> Answer:
+    def _set_with_ttl(self, request: msg.SetWithTtlRequest, call: _Call) -> Answer:
+        modifiers = Modifiers(milliseconds(ttl_of(request.ttl)))
+        return self._set(request, call, modifiers, request.if_absent, request.if_revision)
+
+    def _delete(
+        self, request: msg.DeleteRequest | msg.DeleteIfRequest, call: _Call, revision: int = ANY_REVISION
+    ) -> Answer:
+        held = run(self._node, self._operations.delete, decode_key(request.key), revision, call.left)
+        return msg.ConditionAnswer(request.id, held)
+
+    def _delete_prefix(self, request: msg.DeletePrefixRequest, call: _Call) -> Answer:
+        count = run(
+            self._node, Waiter.write, Prepared(cmd.DeletePrefix(request.prefix), len(request.prefix)), call.left
+        )
+        return msg.CountAnswer(request.id, count)  # type: ignore[arg-type]
+
+    def _limits(self, request: msg.GetLimitsRequest, call: _Call) -> Answer:
+        return msg.LimitsAnswer(request.id, self._options.max_key_bytes, self._options.max_value_bytes)
+
+    def _watch(self, request: WatchRequest, call: _Call) -> Iterator[Answer]:
+        return changes_for(request, self._node, partial(self._clients.waits, call.client, request.id), self._plain)
+
+    def _increment(self, request: msg.IncrementRequest, call: _Call) -> Answer:
         key, by, default = decode_key(request.key), decode(request.by), decode(request.default)
         try:
-            total = run(self._node, self._operations.increment, key, by, default, left)
+            total = run(self._node, self._operations.increment, key, by, default, call.left)
         except (TypeError, OverflowError) as error:
             if isinstance(error, ReplidictError):
                 raise
@@ -414,8 +395,8 @@ class RequestHandler:
             return data
         return value_of(lambda stored: encode(self._codec.decode(stored)), decode_key(key), data)  # type: ignore[no-any-return]
 
-    def _check_entries(self, request: msg.CheckEntriesRequest, left: float) -> None:
-        run(self._node, Waiter.read_barrier, left)
+    def _check_entries(self, request: msg.CheckEntriesRequest, call: _Call) -> None:
+        run(self._node, Waiter.read_barrier, call.left)
         for entry in msg.decode_entries(request.entries):
             key = decode_key(entry.key)
             item = self._node.machine.find(key)
@@ -425,24 +406,24 @@ class RequestHandler:
                     "the file with --prefix, or delete the keys that are here. Nothing was changed"
                 )
 
-    def _set_many(self, request: msg.SetManyRequest, left: float) -> Answer:
+    def _set_many(self, request: msg.SetManyRequest, call: _Call) -> Answer:
         entries = msg.decode_entries(request.entries)
         pairs = [(decode_key(entry.key), decode(entry.value or b"")) for entry in entries]
         encoded = encoded_pairs(pairs, self._codec, self._options)
         operation: cmd.Operation = cmd.Update(encoded)
         jobs = [importing(key, entry.job) for (key, _), entry in zip(pairs, entries, strict=True) if entry.job]
         for prefix in dict.fromkeys(job.prefix for job in jobs):
-            run(self._node, adopting, prefix, True, left)
+            run(self._node, adopting, prefix, True, call.left)
         if jobs or any(entry.ttl is not None for entry in entries):
             writes: list[cmd.Write] = []
             for (key, value), entry in zip(encoded, entries, strict=True):
                 ttl_ms = None if entry.ttl is None else milliseconds(ttl_of(entry.ttl))
                 writes.append(Modifiers(ttl_ms).expiring(cmd.Put(key, value)))
             operation = cmd.Transact([], [*writes, *jobs])
-        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), left)
+        revision = run(self._node, Waiter.write, Prepared(operation, len(request.entries)), call.left)
         return msg.RevisionAnswer(request.id, revision)  # type: ignore[arg-type]
 
-    def _listed(self, request: msg.ListKeysRequest) -> Iterator[bytes]:
+    def _listed(self, request: msg.Listing) -> Iterator[bytes]:
         """Return the encoded keys that a client has asked for."""
         self._node.await_copy(request.timeout)
         after = None if request.after is None else decode_key(request.after)
@@ -450,14 +431,17 @@ class RequestHandler:
         texts, others = keys_in_order(self._node.machine, request.prefix, behind, request.limit)
         return chain(map(encode_key, texts), others)
 
-    def _entries(self, request: msg.ListEntriesRequest) -> Iterator[Answer]:
+    def _keys(self, request: msg.ListKeysRequest, call: _Call) -> Iterator[Answer]:
+        return _keys_answers(request, self._listed(request))
+
+    def _entries(self, request: msg.ListEntriesRequest, call: _Call) -> Iterator[Answer]:
         found = ((key, self._node.machine.find(decode_key(key))) for key in self._listed(request))
         entries = (msg.EncodedEntry(key, None if item is None else self._plain(key, item.value)) for key, item in found)
         for part in in_parts(entries, size_of, PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, part)
 
-    def _export(self, request: msg.ExportRequest, left: float) -> Iterator[Answer]:
-        run(self._node, Waiter.read_barrier, left)
+    def _export(self, request: msg.ExportRequest, call: _Call) -> Iterator[Answer]:
+        run(self._node, Waiter.read_barrier, call.left)
         machine = self._node.machine
         # Copy the keys, deadlines and jobs together, in the node's thread, so that no command is applied in between.
         pairs, leases, rows, now = self._node.look(
@@ -483,8 +467,21 @@ class RequestHandler:
         for part in in_parts(entries(), lambda each: size_of(each[1]), PIECE_BYTES):
             yield msg.EntriesAnswer(request.id, [entry for _, entry in part], part[-1][0] / len(pairs))
 
-    def _jobs(self, request: msg.ListJobsRequest, left: float) -> Iterator[Answer]:
-        run(self._node, Waiter.read_barrier, left)
+    # -- locks and queues ----------------------------------------------------------------------------------------------
+
+    def _break_lock(self, request: msg.BreakLockRequest, call: _Call) -> Answer:
+        held = run(self._node, self._operations.break_lock, request.name, request.token, call.left)
+        return msg.ConditionAnswer(request.id, held)
+
+    def _change_job(self, request: msg.ChangeJobRequest, call: _Call) -> Answer:
+        change = (cmd.RetryJob if request.change == "retry" else cmd.CancelJob)(request.prefix, request.number)
+        return msg.ConditionAnswer(request.id, run(self._node, change_job, change, call.left))
+
+    def _queues(self, request: msg.ListQueuesRequest, call: _Call) -> Iterator[Answer]:
+        return _keys_answers(request, map(encode_key, sorted(self._node.machine.coordination.queues.indexes.copy())))
+
+    def _jobs(self, request: msg.ListJobsRequest, call: _Call) -> Iterator[Answer]:
+        run(self._node, Waiter.read_barrier, call.left)
         now = self._node.cluster_clock.now()
         entries = (
             msg.EncodedEntry(item.key, self._plain(item.key, item.value), None, details_of(job, now))
@@ -495,21 +492,30 @@ class RequestHandler:
 
     # -- the cluster --------------------------------------------------------------------------------------------------
 
-    def _admit(self, request: msg.JoinRequest, left: float) -> Answer:
+    def _add_peer(self, request: msg.AddPeerRequest, call: _Call) -> None:
+        self._cluster.change(AddMember(member_of(request.address), request.voter), call.left)
+
+    def _remove_peer(self, request: msg.RemovePeerRequest, call: _Call) -> None:
+        self._cluster.change(RemoveMember(member_of(request.address), request.force), call.left)
+
+    def _transfer(self, request: msg.TransferRequest, call: _Call) -> None:
+        self._cluster.hand_over(None if request.to is None else member_of(request.to), call.left)
+
+    def _admit(self, request: msg.JoinRequest, call: _Call) -> Answer:
         _check_id("node_id", request.node_id)
         member_of(request.address)
         address = request.address.lower()  # not normalized: a directory of release 0.2.0 keeps its own spelling
         release = Release(request.level, printable(request.version))
         if (too_old := self._node.feature_level.too_old(address, release)) is not None:
             raise ReplidictError(too_old)
-        admitted = self._cluster.admit(address, request.node_id, request.voter, left, request.voter_count)
+        admitted = self._cluster.admit(address, request.node_id, request.voter, call.left, request.voter_count)
         members = admitted.stored()
         return msg.JoinedAnswer(
             request.id, self._node.store.identity.cluster_id, admitted.index,
             members.voters, members.learners, members.node_ids, members.readers, members.autopilot,
         )  # fmt: skip
 
-    def _on_successor(self, request: msg.SupersedeRequest) -> None:
+    def _on_successor(self, request: msg.SupersedeRequest, call: _Call) -> None:
         # Normalize the time, because `fromisoformat` accepts any character between the date and the time of day.
         at = dt.datetime.fromisoformat(request.at).isoformat()
         notice = replace(request, address=member_of(request.address), founder=member_of(request.founder), at=at)
@@ -519,9 +525,9 @@ class RequestHandler:
 
     # -- backups ------------------------------------------------------------------------------------------------------
 
-    def _backup(self, client: int, request: msg.BackupRequest) -> Iterator[Answer]:
+    def _backup(self, request: msg.BackupRequest, call: _Call) -> Iterator[Answer]:
         def look_up() -> None:
-            if not self._clients.waits(client, request.id):
+            if not self._clients.waits(call.client, request.id):
                 raise ReplidictError("the client has disconnected")
 
         file = self._backups.scratch_directory() / f"{ASKED}{secrets.token_hex(4)}"
@@ -534,6 +540,14 @@ class RequestHandler:
             raise not_made(file, error) from error
         finally:
             remove(file)
+
+
+def _failed(request: Request, error: Exception) -> msg.FailedAnswer:
+    return msg.FailedAnswer(request.id, *pack(error))
+
+
+def _keys_answers(request: Request, keys: Iterable[bytes]) -> Iterator[Answer]:
+    return (msg.KeysAnswer(request.id, part) for part in in_parts(keys, len, KEYS_BYTES))
 
 
 def size_of(entry: msg.EncodedEntry) -> int:
@@ -559,9 +573,3 @@ def in_parts(entries: Iterable[T], size: Callable[[T], int], most: int) -> Itera
 def _check_id(name: str, given: str) -> None:
     if not _ID.fullmatch(given):
         raise ValueError(f"{name}={given!r}: must be 32 hexadecimal digits")
-
-
-def _pool_of(request: Request) -> str:
-    if getattr(request, "linearizable", False):
-        return "waits"
-    return next((pool for pool, kinds in _REQUESTS.items() if isinstance(request, kinds)), "waits")

@@ -23,7 +23,7 @@ import logging
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, printable
 from replidict.node.raft_node import RaftNode
-from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
+from replidict.protocol.client_messages import SupersedeRequest
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.threads import HelperThread
@@ -74,14 +74,11 @@ class SupersedeNotifier(HelperThread):
         """Repeat the request to an old member until `stop` is called. Raises an error if the member can't be reached or
         doesn't answer."""
         me = self._node.store.identity
-
-        def notice(number: int, timeout: float) -> SupersedeRequest:
-            was = old.cluster_id, old.node_id, old.address, old.index
-            return SupersedeRequest(number, timeout, *was, me.cluster_id, me.address, old.at)
-
+        notice = old.cluster_id, old.node_id, old.address, old.index, me.cluster_id, me.address, old.at
+        client.timeout = self._timeouts.connect
         while not self._stopping.is_set:
             try:
-                client.request(notice, DoneAnswer, timeout=self._timeouts.connect)
+                client.request(SupersedeRequest, *notice)
                 told = "has come back. It was told of the recovery, and stops unless its old cluster has a leader"
                 self._log(logging.WARNING, told)
             except (UnreachableError, NotCommitted, OutcomeUnknown):

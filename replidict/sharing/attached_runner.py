@@ -32,6 +32,7 @@ from replidict.errors import RemovedError, ReplidictError, StorageError
 from replidict.machine.codec import Codec, FaithfulCodec
 from replidict.options import NO_NETWORK, Options
 from replidict.protocol import copy_messages as msg
+from replidict.protocol.failures import AttachOnlyError
 from replidict.remote.admin import RemoteAdmin
 from replidict.remote.local_link import LocalLink
 from replidict.remote.remote_runner import RemoteRunner
@@ -299,7 +300,7 @@ class AttachedRunner(RemoteRunner):
             try:
                 if not starting.is_over(seconds):
                     self._starting = starting
-            except msg.AttachOnlyError:
+            except AttachOnlyError:
                 self._settings = None
         return sock
 
@@ -322,7 +323,7 @@ class AttachedRunner(RemoteRunner):
                     failed.close()
         except InUseError:
             return False
-        except msg.AttachOnlyError:
+        except AttachOnlyError:
             self._settings = None
             return False
         except (OSError, StorageError) as error:

@@ -13,6 +13,7 @@ from queue import Empty
 from replidict.errors import ReplidictError
 from replidict.machine.codec import Codec
 from replidict.protocol import copy_messages as msg
+from replidict.protocol.failures import unpack
 from replidict.runtime.fork_hooks import open_closed_in_child
 from replidict.runtime.threads import clock
 from replidict.server.attached_processes import NodeProcessState
@@ -111,7 +112,8 @@ class NodeStart:
         if mark:
             answer = msg.decode_from_node(reply)
             assert isinstance(answer, msg.Reply)
-            msg.raise_error(answer)
+            if answer.error:
+                raise unpack(answer.error, answer.text)
         elif printed:
             why = printed.decode(errors="replace").strip()
             raise ReplidictError(f"{self._path}: the process that was to run the node has failed: {why}")

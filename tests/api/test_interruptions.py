@@ -268,7 +268,7 @@ def fail():
 
 def ask():
     asked.set()
-    client.request(lambda number, seconds: msg.GetRequest(number, seconds, b"\\xa1a", False), msg.ValueAnswer)
+    client.request(msg.GetRequest, b"\\xa1a", False)
 
 asked, told = threading.Event(), threading.Event()
 d = ReplicatedDict(sys.argv[1], address=sys.argv[2])

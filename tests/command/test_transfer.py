@@ -62,7 +62,7 @@ def test_an_export_is_of_one_moment(node: Dict, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(request_handler, "PIECE_BYTES", 1)
     node.set_many({str(number): bytes(100_000) for number in range(200)}, ttl=500)
     with client_of(node, timeout=30) as client:
-        parts = client.stream(lambda i, t: msg.ExportRequest(i, t, ""), msg.EntriesAnswer)
+        parts = client.stream(msg.ExportRequest, "")
         entries = list(next(parts).entries)
         node.set("0", "later")
         node.expire("100", None)

@@ -188,7 +188,7 @@ def test_progress_is_reported(nodes: list[Dict], monkeypatch: pytest.MonkeyPatch
     changes when it continues with another node."""
     monkeypatch.setattr(request_handler, "CHECK_INTERVAL", 0.05)
     with connected(address(nodes[0])) as client:
-        parts = client.stream(lambda i, t: WatchRequest(i, t, encode_key("quiet"), None, None), EventsAnswer)
+        parts = client.stream(WatchRequest, encode_key("quiet"), None, None)
         assert isinstance(first := next(parts), EventsAnswer) and first.revision == 0
         nodes[0]["loud"] = 1
         assert isinstance(part := next(parts), EventsAnswer) and (part.revision, part.events) == (1, [])

@@ -137,7 +137,7 @@ def test_joining_with_another_spelling(tmp_path: Path) -> None:
     with cluster(tmp_path, 1) as nodes, client_of(nodes[0]) as client:
 
         def join(address: str) -> JoinedAnswer:
-            return client.request(lambda i, t: JoinRequest(i, t, address, "0" * 32, False, *THIS), JoinedAnswer)
+            return client.request(JoinRequest, address, "0" * 32, False, *THIS)
 
         assert join(known).learners == join(other).learners == [known]
 

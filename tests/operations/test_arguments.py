@@ -15,7 +15,7 @@ import pytest
 from replidict import TLS, Options, ReplicatedDict, ReplidictError, StorageError
 from replidict.client import Client
 from replidict.options import MAY_BE_ZERO
-from replidict.protocol.client_messages import GetStatusRequest, StatusAnswer
+from replidict.protocol.client_messages import GetStatusRequest
 from replidict.security import security_for
 from replidict.storage.directory import Directory, founded_by
 from replidict.transport import sockets
@@ -220,7 +220,7 @@ def test_a_node_may_listen_elsewhere_than_it_is_known(tmp_path: Path, monkeypatc
     with ReplicatedDict[Any, Any](tmp_path, address=address, listen=listen) as d:
         assert d.status().address == address
         with Client(listen, security=security_for(listen, None, None, False)) as client:
-            assert client.request(GetStatusRequest, StatusAnswer).status.address == address
+            assert client.request(GetStatusRequest).status.address == address
         with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))):
             pass  # the node doesn't listen here
         with pytest.raises(ReplidictError, match=f"can't listen on {listen}, which listen= names: .*in use"):

@@ -12,7 +12,7 @@ import pytest
 import replidict
 from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError, StorageError
 from replidict.protocol import copy_messages as msg
-from replidict.protocol.client_messages import GetStatusRequest, StatusAnswer
+from replidict.protocol.client_messages import GetStatusRequest
 from replidict.remote.connected_runner import link_of
 from replidict.server import copy_feed
 from replidict.storage.offline import survivors
@@ -212,7 +212,7 @@ def test_processes_are_counted_apart_from_other_clients(tmp_path, monkeypatch):
     monkeypatch.setattr(admission, "CLIENTS_MAX", 1)
     with single(tmp_path / "n") as (node, address), client_of(node) as client, connect(address), connect(address):
         assert len(served_by(node)) == 2
-        assert client.request(GetStatusRequest, StatusAnswer).status.address == address
+        assert client.request(GetStatusRequest).status.address == address
 
 
 def test_a_stopped_process_costs_bounded_memory(tmp_path, monkeypatch):

@@ -14,7 +14,7 @@ import pytest
 
 from replidict import RemovedError, ReplicatedDict, ReplidictError, StorageError
 from replidict.client import Client
-from replidict.protocol.client_messages import DoneAnswer, SupersedeRequest
+from replidict.protocol.client_messages import SupersedeRequest
 from replidict.protocol.peer_messages import NUMBER_MAX
 from replidict.raft import elections
 from replidict.runtime import fork_hooks
@@ -259,10 +259,7 @@ def test_repeated_reports_are_logged_once(tmp_path: Path, caplog: pytest.LogCapt
                 at = "2026-01-01\n00:00:00"
                 with pytest.raises((ReplidictError, ValueError), match=why):
                     client.request(
-                        lambda number, timeout: SupersedeRequest(
-                            number, timeout, cluster_id, node_id, f"{host}:1", NUMBER_MAX, "0" * 32, "n1:7000", at
-                        ),
-                        DoneAnswer,
+                        SupersedeRequest, cluster_id, node_id, f"{host}:1", NUMBER_MAX, "0" * 32, "n1:7000", at
                     )
 
             refused("not an address|bad address", "h:1\nforged")
