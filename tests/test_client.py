@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import Mock
 
 import pytest
@@ -261,6 +261,14 @@ def exercise_anew(node: Dict) -> None:
 def under_way(node: Dict) -> int:
     """The number of client requests in progress."""
     return sum(len(client.under_way) for client in list(wire_of(node).clients._clients.values()))
+
+
+def test_every_request_is_handled(tmp_path: Path) -> None:
+    """Each request declares its answer and has a handler, except for the one that the node's thread answers."""
+    requests = set(get_args(msg.Request))
+    assert [kind for kind in requests if not hasattr(kind, "answer")] == []
+    with cluster(tmp_path, 1) as (node,):
+        assert set(runner_of(node)._request_handler._handlers) == requests - {msg.GetStatusRequest}
 
 
 def test_without_a_quorum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

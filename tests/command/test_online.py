@@ -38,7 +38,7 @@ from replidict.command.output import Failure
 from replidict.machine.codec import literal
 from replidict.node.backups import ROOM
 from replidict.options import MiB
-from replidict.protocol.client_messages import StatusAnswer
+from replidict.protocol.client_messages import GetStatusRequest
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport import admission
 from tests.support.clusters import (
@@ -368,10 +368,10 @@ def test_a_transfer_that_is_done_is_reported(nodes: list[Dict], monkeypatch: pyt
     """`transfer` reports that another node leads, even if the node can't say which one."""
     request = Client.request
 
-    def without_status(client: Client, make: Any, answer: type[Any], **how: Any) -> Any:
-        if answer is StatusAnswer:
+    def without_status(client: Client, kind: Any, *fields: Any) -> Any:
+        if kind is GetStatusRequest:
             raise UnreachableError("lost the connection")
-        return request(client, make, answer, **how)
+        return request(client, kind, *fields)
 
     monkeypatch.setattr(Client, "request", without_status)
     leader, other = sorted(nodes, key=lambda node: node is not leader_of(nodes))

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import re
+import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +15,22 @@ import pytest
 
 import replidict
 from replidict import NotCommitted, Options, ReplicatedDict
+from replidict.api.internals import let_attach
 from replidict.copy.proposals import Write
 from replidict.machine import commands as cmd
 from replidict.machine.codec import encode_key
+from replidict.node import feature_level
+from replidict.protocol.copy_messages import VERSION, Attach
 from replidict.protocol.peer_messages import encode
 from replidict.security import Mode, security_for
+from replidict.transport import unix
 from replidict.transport.framing import frame
 from replidict.transport.handshake import Hello
 from replidict.version import LEVEL, OLDEST, THIS, Release
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import leader, until
-from tests.support.clusters import Dict, free_addresses, open_member
-from tests.support.internals import copy_of
+from tests.support.clusters import Dict, free_addresses, open_member, wait_until
+from tests.support.internals import copy_of, runner_of
 from tests.support.link import HIGH, LOW, End, refused
 from tests.support.wire import MODES, Certificates
 
@@ -78,6 +86,38 @@ def test_a_write_that_has_no_time_to_wait_says_what_for(alone: Dict) -> None:
     """A write that times out before the level rises isn't applied, and the error says which level it needs."""
     with pytest.raises(NotCommitted, match="this write needs feature level 5"):
         alone.pop("k", None, timeout=0.05)
+
+
+def test_a_new_cluster_waits_for_no_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new cluster has the highest level as soon as its last founder is there, even if others have written before."""
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 3600.0)
+    addresses = free_addresses(3)
+    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1):
+        first.set("k", 1, timeout=60)
+        with open_member(tmp_path, addresses, 2):
+            wait_until(lambda: first.status().feature_level == LEVEL, "the level has risen")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs Unix sockets")
+def test_an_old_program_that_has_not_used_its_dict_holds_the_level(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The log, the status and a write that needs the level name the program. Other writes are not held up."""
+    monkeypatch.setattr(feature_level, "PROGRAMS_WAIT", 0.0)
+    addresses = free_addresses(3)
+    held = f"{addresses[0]} serves programs that run replidict {OLDEST.version} (process {os.getpid()})"
+    with open_member(tmp_path, addresses, 0) as first, open_member(tmp_path, addresses, 1), ExitStack() as program:
+        let_attach(first)
+        old = program.enter_context(unix.call(runner_of(first).path))
+        unix.ask(old, encode(Attach(VERSION, OLDEST.version, os.getpid(), in_use=False)), 60)
+        with open_member(tmp_path, addresses, 2) as last:
+            wait_until(lambda: held in str(last.status().level_waits_for) and held in caplog.text, "all know why")
+            last.set("k", 1, timeout=60)
+            with pytest.raises(NotCommitted, match=re.escape(held)):
+                last.pop("k", timeout=3600)
+            program.close()
+            wait_until(lambda: last.status().level_waits_for is None, "the level has risen")
+            assert last.pop("k", timeout=60) == 1
 
 
 # -- on the wire ----------------------------------------------------------------------------------------------------

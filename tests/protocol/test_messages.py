@@ -9,8 +9,9 @@ import msgspec
 import pytest
 from msgspec import inspect
 
+from replidict import HistoryLost, NotCommitted, ReplidictError
 from replidict.machine import commands as cmd
-from replidict.protocol import client_messages, peer_messages
+from replidict.protocol import client_messages, failures, peer_messages
 from replidict.protocol.peer_messages import AppendEntries, Entry
 
 
@@ -115,6 +116,15 @@ def test_no_field_is_without_bounds(kind: type[msgspec.Struct]) -> None:
         with pytest.raises(msgspec.ValidationError):
             decode(msgspec.msgpack.encode(fields))
             pytest.fail(f"{fields}")
+
+
+def test_an_error_arrives_as_it_was_raised() -> None:
+    """An error keeps its class, message and numbers. A class that the other side can't know is `ReplidictError`."""
+    for error in (NotCommitted("a"), ValueError("b"), FileExistsError("c"), HistoryLost("d", 3, 9)):
+        arrived = failures.unpack(*failures.pack(error))
+        assert (type(arrived), str(arrived), vars(arrived)) == (type(error), str(error), vars(error))
+    assert failures.pack(PermissionError("e")) == ("ReplidictError", "e", [])
+    assert type(failures.unpack("OfALaterRelease", "f")) is ReplidictError
 
 
 def test_a_piece_lies_within_its_file() -> None:
