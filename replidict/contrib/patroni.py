@@ -14,9 +14,12 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from types import SimpleNamespace
+from typing import Any, Literal, TypeVar
 
+import patroni.daemon
 import patroni.dcs
 import patroni.validator
 from patroni.config import Config
@@ -49,6 +52,7 @@ from replidict import (
 from replidict.contrib.opened import open_dict
 from replidict.contrib.patroni_config import SECTION, Section, pop_environment
 from replidict.runtime.paths import expand_home
+from replidict.runtime.systemd import notify
 
 logger = logging.getLogger(__name__)
 
@@ -69,9 +73,9 @@ class ReplidictDCS(AbstractDCS):
     """Keeps Patroni's state in replidict. Patroni creates this object from the section `replidict:` of its
     configuration, once `install` has been called.
 
-    Each call takes at most `retry_timeout` seconds. If it fails, or its outcome is unknown, it raises `DCSError`. False
-    means that the cluster has answered, and that the condition of the write was not met. The exception is
-    `touch_member`, because Patroni does not expect an error from it.
+    Each call takes at most `retry_timeout` seconds. If a read, or acquiring or renewing the leader key, fails or has an
+    unknown outcome, it raises `DCSError`. All other writes then log the error and return False, as with etcd. Patroni
+    expects no error from them, for instance while it stops PostgreSQL. In `patronictl`, every call raises `DCSError`.
 
     Args:
         config: The section, to which Patroni has added `scope`, `name`, `ttl` and its other general settings.
@@ -88,6 +92,7 @@ class ReplidictDCS(AbstractDCS):
         self._retry_timeout = float(config.get("retry_timeout") or 10)
         self._dict: Dict | None = None
         self._opening = threading.Lock()
+        self._has_failed = False
         try:
             self._section = Section.parse(config)
             self._arguments = self._section.arguments(patronictl=self._ctl)
@@ -126,11 +131,29 @@ class ReplidictDCS(AbstractDCS):
         primary has to demote itself before its leader key expires."""
         left = _countdown(self._retry_timeout if timeout is None else timeout)
         try:
-            return function(self._opened(left), left)
+            result = function(self._opened(left), left)
         except (ReplidictError, ValueError) as error:
+            self._has_failed = True
             if not self._ctl:
                 logger.error("%s: %s", SECTION, error)  # Patroni logs only that the DCS has failed, and not why
             raise DCSError(f"{SECTION}: {error}") from error
+        self._has_failed = False
+        return result
+
+    def _try(self, function: Callable[[Dict, TimeLeft], T], timeout: float = inf) -> T | Literal[False]:
+        """Like `_call`, but return False if the call fails.
+
+        Patroni carries on after such a failure, and a cycle has up to five of these writes. So that a primary still
+        demotes itself in time, those that follow a failure take no longer than `loop_wait` together.
+        """
+        if self._ctl:
+            return self._call(function)  # it would report False as a conflict with somebody else's change
+        try:
+            return self._call(
+                function, min(timeout, self._retry_timeout, self.loop_wait / 5 if self._has_failed else inf)
+            )
+        except DCSError:
+            return False
 
     # -- settings -----------------------------------------------------------------------------------------------------
 
@@ -237,8 +260,7 @@ class ReplidictDCS(AbstractDCS):
 
     @override
     def take_leader(self) -> bool:
-        self._call(lambda d, left: d.set(self.leader_path, self._name, ttl=self._ttl, timeout=left()))
-        return True
+        return bool(self._try(lambda d, left: d.set(self.leader_path, self._name, ttl=self._ttl, timeout=left())))
 
     @override
     def _delete_leader(self, leader: Leader) -> bool:
@@ -248,45 +270,36 @@ class ReplidictDCS(AbstractDCS):
                 del t[self.leader_path]
             return held
 
-        return self._call(lambda d, left: d.transact(release, timeout=left()))
+        return self._try(lambda d, left: d.transact(release, timeout=left()))
 
     # -- the other keys -----------------------------------------------------------------------------------------------
 
     def _write(self, key: str, value: str, version: int | None = None) -> int | None:
-        """Store a value, and return its revision. If `version` is given and is not the key's revision, return None."""
+        """Store a value, and return its revision. Return None if that fails, or `version` is not the key's revision."""
         if version is None:
-            return self._call(lambda d, left: d.set(key, value, timeout=left()))
-        return self._call(lambda d, left: d.set_if(key, value, revision=version, timeout=left()))
+            return self._try(lambda d, left: d.set(key, value, timeout=left())) or None
+        return self._try(lambda d, left: d.set_if(key, value, revision=version, timeout=left())) or None
 
     @override
     def touch_member(self, data: dict[str, Any]) -> bool:
-        """Write this member's key, and return whether the write was confirmed.
-
-        Patroni calls this method outside its handler for `DCSError`, for instance just before it stops PostgreSQL. An
-        error would leave PostgreSQL running. The call is also not part of Patroni's time budget for the leader key, so
-        it must not outlast the pause between two cycles.
-        """
-        value, timeout = json.dumps(data, separators=(",", ":")), min(self._retry_timeout, self.loop_wait)
-        try:
-            self._call(lambda d, left: d.set(self.member_path, value, ttl=self._ttl, timeout=left()), timeout)
-        except DCSError:
-            return False
-        return True
+        """Write this member's key, and return whether the write was confirmed. The call is not part of Patroni's time
+        budget for the leader key, so it must not outlast the pause between two cycles."""
+        key, value = self.member_path, json.dumps(data, separators=(",", ":"))
+        return bool(self._try(lambda d, left: d.set(key, value, ttl=self._ttl, timeout=left()), self.loop_wait))
 
     @override
     def initialize(self, create_new: bool = True, sysid: str = "") -> bool:
         if create_new:
-            return self._call(lambda d, left: d.add(self.initialize_path, sysid, timeout=left()))
+            return self._try(lambda d, left: d.add(self.initialize_path, sysid, timeout=left()))
         return self._write(self.initialize_path, sysid) is not None
 
     @override
     def cancel_initialization(self) -> bool:
-        return self._call(lambda d, left: d.delete(self.initialize_path, timeout=left()))
+        return self._try(lambda d, left: d.delete(self.initialize_path, timeout=left()))
 
     @override
     def delete_cluster(self) -> bool:
-        self._call(lambda d, left: d.sub(self.client_path("")).clear(timeout=left()))
-        return True
+        return self._try(lambda d, left: d.sub(self.client_path("")).clear(timeout=left())) is not False
 
     @override
     def set_config_value(self, value: str, version: int | None = None) -> bool:
@@ -307,8 +320,8 @@ class ReplidictDCS(AbstractDCS):
     @override
     def delete_sync_state(self, version: int | None = None) -> bool:
         if version is None:
-            return self._call(lambda d, left: d.delete(self.sync_path, timeout=left()))
-        return self._call(lambda d, left: d.delete(self.sync_path, revision=version, timeout=left()))
+            return self._try(lambda d, left: d.delete(self.sync_path, timeout=left()))
+        return self._try(lambda d, left: d.delete(self.sync_path, revision=version, timeout=left()))
 
     @override
     def _write_leader_optime(self, last_lsn: str) -> bool:
@@ -364,6 +377,8 @@ class ReplidictDCS(AbstractDCS):
 #
 # Patroni has no plugins: it looks for stores in its own folder, and has a fixed schema and a fixed list of environment
 # variables. So `install` wraps these three, in memory.
+#
+# Patroni's systemd unit has `Type=notify`, but Patroni only notifies through systemd-python, which needs a compiler.
 
 
 _builtin_stores = patroni.dcs.iter_dcs_classes
@@ -380,6 +395,7 @@ def install() -> None:
     patroni.dcs.iter_dcs_classes = _stores
     patroni.validator.schema = _Schema(_builtin_rules)
     Config._build_environment_configuration = staticmethod(_environment)  # type: ignore[method-assign]
+    vars(patroni.daemon).update({"daemon": SimpleNamespace(notify=notify), "__systemd_available": True})
 
 
 def _check_other_sections(config: Config | dict[str, Any], section: Section) -> None:

@@ -26,6 +26,7 @@ from replidict.http.shutdown import FORCED, ShutdownDeadline
 from replidict.options import Options
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import listen_alone
+from replidict.runtime.systemd import notify
 from replidict.runtime.threads import clock
 from replidict.security import is_loopback
 
@@ -41,6 +42,8 @@ from replidict.security import is_loopback
 
 
 _log_throttle = LogThrottle("HTTP")
+
+logger = logging.getLogger(__name__)
 
 KEEP_ALIVE_SECONDS = 30
 GRACE_SECONDS = 10
@@ -182,35 +185,6 @@ class HttpServer:
         """Wait up to `seconds` for the server to stop. Returns whether it has stopped."""
         self._thread.join(seconds)
         return not self._thread.is_alive()
-
-
-# -- systemd notify ---------------------------------------------------------------------------------------------------
-#
-# Reports the state of `replidict serve` to systemd (`Type=notify`).
-#
-# Each message is one datagram: see sd_notify(3). Without the environment variable `NOTIFY_SOCKET`, nothing is sent.
-
-
-logger = logging.getLogger(__name__)
-
-SECONDS = 1.0
-"""The timeout for sending a message, in seconds."""
-
-
-def notify(*news: str) -> None:
-    """Send messages such as `"READY=1"` to systemd. Errors are logged, not raised."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if not address or sys.platform == "win32":
-        return
-    if address.startswith("@"):  # a socket in Linux's abstract namespace
-        address = "\0" + address[1:]
-    try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.settimeout(SECONDS)
-            manager.connect(address)
-            manager.send("\n".join(news).encode())
-    except OSError as error:
-        logger.warning("can't send %s to the service manager at NOTIFY_SOCKET=%r: %s", ", ".join(news), address, error)
 
 
 # -- process ----------------------------------------------------------------------------------------------------------

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import tomllib
@@ -155,24 +157,52 @@ WRITES = {
     "status": lambda dcs: dcs.write_leader_optime(1),
     "failsafe": lambda dcs: dcs.write_failsafe({"a": "url"}),
     "remove": lambda dcs: dcs.delete_cluster(),
+    "member": lambda dcs: dcs.touch_member({}),
 }
 
 
 @pytest.mark.parametrize(("error", "applied"), [(OutcomeUnknown, True), (OutcomeUnknown, False), (NotCommitted, False)])
-def test_an_unknown_outcome_is_a_dcs_error(d, start, monkeypatch, caplog, error, applied):
+@pytest.mark.parametrize("patronictl", [False, True])
+def test_only_calls_whose_errors_are_expected_raise(d, start, monkeypatch, caplog, error, applied, patronictl):
+    """An error from any other write would end Patroni's shutdown halfway. Those return False, as with etcd."""
     monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
-    a = start("a", **MEMBER)
+    a = start("a", connect="127.0.0.1:7000", patronictl=patronictl)
     for name, write in WRITES.items():
         assert a.take_leader()
+        caplog.clear()
         fail_next(d, error, applied=applied)
-        with pytest.raises(DCSError) as raised:
-            write(a)
-        assert isinstance(raised.value.__cause__, error), name
-    assert str(raised.value.__cause__) in caplog.text
+        if patronictl or name in ("acquire", "renew"):
+            with pytest.raises(DCSError) as raised:
+                write(a)
+            assert isinstance(raised.value.__cause__, error), name
+        else:
+            assert not write(a) and "replidict: " in caplog.text, name
 
-    # An error from this call would keep Patroni from stopping PostgreSQL.
-    fail_next(d, error, applied=applied)
-    assert a.touch_member({}) is False
+
+def test_writes_that_follow_a_failure_fit_into_one_pause(d, start, monkeypatch):
+    """Otherwise a primary would still be waiting for them when its leader key expires."""
+    monkeypatch.setattr("replidict.contrib.patroni.open_dict", lambda **_: d)
+    a, timeouts = start("a", **MEMBER, loop_wait=10, retry_timeout=10), []
+
+    def fail(self, key, value, *, timeout, **_):
+        timeouts.append(timeout)
+        raise OutcomeUnknown("no majority")
+
+    monkeypatch.setattr(type(d), "set", fail)
+    for name in ("status", "failsafe", "history", "failover", "member"):
+        WRITES[name](a)
+    assert len(timeouts) == 5 and sum(timeouts[1:]) <= 10
+
+
+def test_patroni_notifies_systemd_without_its_library():
+    """The unit that Patroni ships has `Type=notify`."""
+    program = "import patroni.daemon as p, replidict.contrib.patroni as r; r.install(); p.notify_systemd('READY=1')"
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"{folder}/notify")
+        subprocess.run(
+            [sys.executable, "-c", program], env=os.environ | {"NOTIFY_SOCKET": f"{folder}/notify"}, check=True
+        )
+        assert manager.recv(100, socket.MSG_DONTWAIT) == b"READY=1"
 
 
 def test_without_a_majority_calls_fail_after_the_current_retry_timeout(start):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from replidict.http.server import notify
+from replidict.runtime.systemd import notify
 from tests.support.clusters import free_addresses
 from tests.support.serving import Serve, all_closed, code
 
