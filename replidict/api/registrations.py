@@ -8,6 +8,8 @@ Rules:
    registration needs no thread of its own.
 3. A write whose outcome is unknown is repeated at once. If the cluster refuses a write, the previous value is restored
    in this object. If the key is missing then, it is written again after the next renewal of the lease.
+4. The key is checked after each renewal. If somebody else has taken it over, and it has vanished since, it is added
+   again. If it was simply deleted, it stays deleted until the next update or outage.
 """
 
 from __future__ import annotations
@@ -53,21 +55,24 @@ class _Keeper:
     """Keeps one key in the dict. Any thread may use `store`, `close` and `is_stored`. The rest is for the node's
     thread."""
 
-    def __init__(self, core: DictCore[Any, Any], name: str, ttl: float) -> None:
-        self._copy, self._name, self._ttl = core.copy, name, ttl
+    def __init__(self, core: DictCore[Any, Any], key: object, ttl: float) -> None:
+        self._copy, self._keyspace, self._key, self._name, self._ttl = core.copy, core.keyspace, key, brief(key), ttl
         self._core: object = core  # keeps the dict open until `close`, even if the program drops the registration
         self._lease: HeldLease | None = None
         self._latest: Prepared | None = None
         self._stored: Prepared | None = None
         self._stored_with: HeldLease | None = None
-        self._writing = False
+        self._writing = self._is_taken_over = False
         self._updates: list[_Update] = []
         self.closed = False
 
     @property
     def is_stored(self) -> bool:
-        """Whether the key has been written with a lease that is still valid."""
-        return self._stored_with is not None and self._copy.leases.remaining(self._stored_with) > 0
+        """Whether the key has been written with a lease that is still valid, and still exists."""
+        return self._stored_with is not None and self._copy.leases.remaining(self._stored_with) > 0 and self._exists()
+
+    def _exists(self) -> bool:
+        return self._copy.is_readable and self._keyspace.map.find(self._key) is not None
 
     def store(self, put: Prepared, update: _Update) -> None:
         """Make `put` the latest value, and finish `update` when it is stored or refused."""
@@ -115,8 +120,14 @@ class _Keeper:
                 return
             if lease is None or lease.why:
                 self._ask()
-            elif self._copy.leases.remaining(lease) and (self._updates or self._stored_with is not lease):
+            elif not self._copy.leases.remaining(lease):
+                return
+            elif self._updates or self._stored_with is not lease:
                 self._write(self._latest, lease)
+            elif self._exists():
+                self._is_taken_over = not self._copy.lease_has_keys(lease.id)
+            elif self._is_taken_over:
+                self._write(self._latest, lease, if_absent=True)
         except ReplidictError as error:
             self._finish(error)
 
@@ -137,13 +148,13 @@ class _Keeper:
         if self.closed:
             self.close(self._advance_soon)
 
-    def _write(self, put: Prepared, lease: HeldLease) -> None:
+    def _write(self, put: Prepared, lease: HeldLease, *, if_absent: bool = False) -> None:
         served = len(self._updates)
 
         def answered() -> None:
             self._writing = False
             try:
-                result_of(write)
+                result = result_of(write)
             except LeaseLost:
                 self._copy.leases.expire(lease, "according to the log, it has ended")
             except OutcomeUnknown:
@@ -152,12 +163,13 @@ class _Keeper:
                 self._refused(error, served)
                 return
             else:
-                self._stored, self._stored_with = put, lease
+                self._stored, self._stored_with, self._is_taken_over = put, lease, result is False
                 self._finish(None, served)
             self._advance_soon()
 
         assert isinstance(put.operation, cmd.Put)
-        write = Write(Modifiers(lease=lease.id).on(put.operation), put.size, answered)
+        operation = cmd.Add(put.operation.key, put.operation.value) if if_absent else put.operation
+        write = Write(Modifiers(lease=lease.id).on(operation), put.size, answered)
         self._writing = True
         try:
             self._copy.proposals.submit(write)
@@ -193,11 +205,12 @@ class BaseRegistration(Unpicklable, Generic[V]):
     def __init__(self, core: DictCore[Any, V], key: object, ttl: float) -> None:
         self._copy, self._timeout, self._operations = core.copy, core.timeout, core.operations
         self._key, self._process = key, os.getpid()
-        self._keeper = _Keeper(core, brief(key), ttl_of(ttl))
+        self._keeper = _Keeper(core, key, ttl_of(ttl))
 
     @property
     def is_registered(self) -> bool:
-        """Whether the key's lease is known to be valid. False during an outage, and after `close`."""
+        """Whether the key exists, and its lease is known to be valid. False during an outage, after somebody has
+        deleted the key, and after `close`."""
         return self._keeper.is_stored
 
     def _begin(self, waiter: Waiter, value: V) -> Steps[None]:

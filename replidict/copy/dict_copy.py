@@ -251,6 +251,10 @@ class DictCopy(ABC):
         """Whether the lease with this id has been granted, and has not ended."""
         return lease in self.machine.coordination.leases.open
 
+    def lease_has_keys(self, lease: int) -> bool:
+        """Whether any key is attached to the lease with this id. Only the node's thread may call this."""
+        return self.is_lease_open(lease) and bool(self.machine.coordination.leases.keys_of(lease, 1))
+
     @property
     def lock_names(self) -> Collection[str]:
         """The names of the locks that are held or waited for."""

@@ -72,6 +72,27 @@ def test_the_latest_value_is_written_again(d):
         assert [next(changes).events[0].value for _ in range(2)] == [None, "latest"]
 
 
+def wait_for_renewals(d):
+    """Wait until the registrations of this process have checked their keys."""
+    for _ in range(2):
+        before = {lease: lease.counts_from for lease in copy_of(d).leases._held.values()}
+        wait_until(lambda: all(lease.counts_from > at for lease, at in before.items()), "a renewal")  # noqa: B023
+
+
+def test_a_key_that_somebody_else_removes(d):
+    """The key comes back after a replacement has exited, but not after it was deleted, and then that is reported."""
+    with d.register("key", "old", ttl=2) as registration:
+        with d.register("key", "new", ttl=2):
+            wait_for_renewals(d)
+            assert d["key"] == "new"
+        wait_until(lambda: d.get("key") == "old", "the key is back")
+        assert registration.is_registered
+        del d["key"]
+        assert not registration.is_registered
+        wait_for_renewals(d)
+        assert "key" not in d
+
+
 def test_an_old_value_never_overwrites_a_newer_one(d):
     """Updates that race with the loss of the lease are stored in order."""
     with d.register("key", 0) as registration, d.watch("key") as watch, ThreadPoolExecutor(1) as pool:
