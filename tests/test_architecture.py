@@ -241,7 +241,7 @@ def test_only_support_knows_how_a_dict_is_put_together():
 
 def test_contrib_uses_only_public_names() -> None:
     """Adapters use only the public names of the package. They share helpers, but don't import each other."""
-    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "runtime.paths"}
+    allowed = {"aio", "contrib.entries", "contrib.keys", "contrib.opened", "runtime.paths", "runtime.systemd"}
     adapters = [module for module in modules() if folder_of(module) == "contrib"]
     assert len(adapters) > 1
     wrong = [
@@ -439,5 +439,6 @@ def test_no_thread_of_a_node_calls_a_logging_handler() -> None:
     that nobody waits for, log directly."""
     direct = {module for module in modules() if "logging.getLogger" in path_of(module).read_text()}
     allowed = {"runtime.logging_thread", "aio.leadership", "api.leadership", "server.node_process", "transport.sockets"}
+    allowed.add("runtime.systemd")  # for the main threads of `serve` and Patroni
     allowed.add("testing.simulator.simulate")  # silences nodes that fail on purpose
     assert {module for module in direct if folder_of(module) not in ("command", "http", "contrib")} == allowed

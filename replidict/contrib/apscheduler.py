@@ -18,6 +18,8 @@ Rules:
    This scheduler tries to restore it again every minute.
 6. Reads include every write that has completed in any process. APScheduler modifies a job by reading it and writing it
    back, so a stale read would undo another process's change.
+7. If a dict that the store has connected stops, the watching thread connects again. The scheduler's thread then renews
+   the candidacy, because a shutdown holds the scheduler's lock while it waits for the watching thread.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ from replidict import (
     Watch,
 )
 from replidict.contrib.keys import fitted
-from replidict.contrib.opened import ErrorsWithoutKeys, open_dict
+from replidict.contrib.opened import ErrorsWithoutKeys, must_reconnect, open_dict
 
 TRIGGERS: dict[str, type[BaseTrigger]] = {
     "date": DateTrigger,
@@ -133,6 +135,9 @@ class ReplidictJobStore(BaseJobStore):
         self._watch: Watch[str, Any] | None = None
         self._watching: threading.Thread | None = None
         self._leadership: Leadership | None = None
+        self._candidate_in: ReplicatedDict[str, Any] | None = None
+        """The dict that `_leadership` belongs to."""
+        self._shut_down = threading.Event()
         self._in_use = False
         """Whether a scheduler has started this store with a `leader`, and has not shut it down."""
         self._due: dict[str, tuple[Job, dt.datetime]] = {}
@@ -151,7 +156,9 @@ class ReplidictJobStore(BaseJobStore):
     @override
     def start(self, scheduler: Any, alias: str) -> None:
         super().start(scheduler, alias)
-        if not self._open:
+        self._shut_down.clear()
+        if not self._open or must_reconnect(self._d):
+            self._d.close()
             self._d, self._open = open_dict(**self._arguments), True
         if scheduler is None:
             return
@@ -172,16 +179,17 @@ class ReplidictJobStore(BaseJobStore):
         # The scheduler holds this lock from finding a due job until it has stored the job's next run time. If another
         # scheduler took over in between, it would run the job again.
         with self._scheduler._jobstores_lock:
-            if self._in_use and self._leader is not None and self._scheduler.state == STATE_RUNNING:
-                if self._leadership is None:
-                    info = self._alias or ""
-                    self._leadership = self._d.run_as_leader(self._leader, self._lead, ttl=self._ttl, info=info)
-            elif self._leadership is not None:
+            d, is_running = self._d, self._in_use and self._scheduler.state == STATE_RUNNING
+            if self._leadership is not None and (not is_running or self._candidate_in is not d):
                 self._leadership.stop()
                 self._leadership = None
+            if self._leadership is None and self._leader is not None and is_running:
+                self._leadership = d.run_as_leader(self._leader, self._lead, ttl=self._ttl, info=self._alias or "")
+                self._candidate_in = d
 
     @override
     def shutdown(self) -> None:
+        self._shut_down.set()
         if self._in_use:
             self._in_use = False
             self._scheduler.remove_listener(self._follow_scheduler)
@@ -197,17 +205,34 @@ class ReplidictJobStore(BaseJobStore):
     def _wake_at_changes(self, watch: Watch[str, Any]) -> None:
         try:
             while True:
-                with watch, suppress(DecodingError):
-                    for _ in watch:
-                        self._wake()
-                    return
-                # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
-                self._watch = watch = self._d.watch(prefix=self._prefix, resync=True)
+                try:
+                    with watch, suppress(DecodingError):
+                        for _ in watch:
+                            self._wake()
+                        return
+                    # A watch that has raised a `DecodingError` would raise it again, so open a new watch.
+                    self._watch = watch = self._d.watch(prefix=self._prefix, resync=True)
+                except ReplidictError as error:
+                    if isinstance(error, ClosedError) or self._arguments.get("connect") is None:
+                        raise
+                    self._watch = watch = self._reconnect()
                 self._wake()
         except ClosedError:
             pass
         except Exception:
             self._logger.exception("jobs that other processes add are noticed late from now on")
+
+    def _reconnect(self) -> Watch[str, Any]:
+        """Replace the dict that has stopped, and return a new watch. Raises `ClosedError` if the store is shut down."""
+        while not self._shut_down.is_set():
+            try:
+                self._d.close()
+                self._d = open_dict(**self._arguments)
+                return self._d.watch(prefix=self._prefix, resync=True)
+            except ReplidictError as error:
+                self._logger.warning("the job store can't connect to its cluster again yet: %s", error)
+                self._shut_down.wait(RETRY.total_seconds())
+        raise ClosedError("the job store has been shut down")
 
     def _wake(self) -> None:
         if self._scheduler.running:  # a scheduler that is starting checks the jobs anyway
@@ -236,6 +261,8 @@ class ReplidictJobStore(BaseJobStore):
 
     @override
     def get_due_jobs(self, now: dt.datetime) -> list[Job]:
+        if self._in_use and self._candidate_in is not self._d:
+            self._follow_scheduler()  # rule 7
         if not self._leads():
             return []
         self._d.barrier()  # rule 1

@@ -9,7 +9,9 @@ Rules:
    Only one claim can succeed, so no run is sent twice, even if two beats both believe that they are the sender.
 2. The sender's key has a ttl, and is renewed by beat's own loop. A lock would be renewed by the node's thread, so a
    beat that hangs in a call to the broker would keep it.
-3. A beat connects to the broker before it claims anything. While the broker is down, runs therefore stay due.
+3. A beat connects to the broker before it claims anything. While all brokers are down, runs therefore stay due.
+   Once connected, it sends the due runs even if it has been replaced meanwhile. Otherwise, with a broker that is slow
+   to connect to, the beats would replace each other and send nothing.
 4. A beat sends a run only if the record still shows its claim. So it finds out whether a claim with an unknown outcome
    was applied, and after a pause it drops a run that a later one has superseded.
 5. SIGTERM and SIGINT are delayed between a claim and the end of sending, so that a normal shutdown loses no run.
@@ -122,9 +124,10 @@ class Scheduler(beat.Scheduler):
                 self._claim = None  # it was not applied, or the next run is already due
             if due or self._claim is not None:
                 self._send(due)
-        except (ClosedError, EncodingError, SecurityError, StorageError):
-            raise  # waiting would not help, so let beat exit
         except ReplidictError as error:
+            reconnects = isinstance(error, StorageError) and self._arguments.get("connect") is not None
+            if isinstance(error, ClosedError | EncodingError | SecurityError | StorageError) and not reconnects:
+                raise  # waiting would not help, so let beat exit
             self._log_outage("beat sends nothing until it can use the cluster again: %s", error)
             return wait
         if self._sender != self._name:
@@ -259,10 +262,11 @@ class Scheduler(beat.Scheduler):
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _send(self, due: list[tuple[ScheduleEntry, int]]) -> None:
-        """Claim and send the runs that are due. The connection is new, because an idle one may be broken."""
-        with self.app.connection_for_write() as connection:
+        """Claim and send the runs that are due. The connection is new, because an idle one may be broken.
+        Of several brokers, each gets one attempt, beginning with the one that was used last."""
+        with self.connection as connection:
             try:
-                connection.ensure_connection(max_retries=0)
+                connection.ensure_connection(max_retries=max(len(connection.alt) - 1, 0))
                 producer = self.Producer(connection, auto_declare=False)
             except Exception as error:  # noqa: BLE001 -- each transport has its own errors
                 self._log_outage("beat can't reach the broker, so due tasks wait, and another beat may try: %r", error)
@@ -273,8 +277,9 @@ class Scheduler(beat.Scheduler):
             with _shutdown_delayed():
                 self._send_claimed(producer)
             for entry, revision in due:
-                if self._send_failed or not self._elect():
+                if self._send_failed:
                     return
+                self._elect()  # only to renew the sender's key (rule 3)
                 with _shutdown_delayed():
                     record = self._record(entry, entry.default_now(), entry.total_run_count + 1)
                     self._claim = entry, record

@@ -85,8 +85,11 @@ class ReplidictStore(
         self._prefix = prefix
 
     @override
-    async def _setup(self) -> None:
-        await asyncio.to_thread(self._open)  # opening a dict may take a second
+    async def setup(self) -> None:
+        """Open the dict if it is not open. The base class calls this before every operation."""
+        if self._open.would_block:
+            await asyncio.to_thread(self._open)
+        await super().setup()
 
     def _part(self, collection: str) -> str:
         """Return the prefix of a collection's keys in the dict. The keys of other collections never begin with it."""

@@ -267,13 +267,11 @@ class AsyncReplidictStorage(
         super().__init__(uri, wrap_exceptions)
         self._sync = ReplidictStorage(uri, d=d, prefix=prefix, timeout=timeout, linearizable=linearizable, **arguments)
         self._timeout = self._sync._timeout
-        self._is_open = d is not None
 
     async def _open(self) -> AsyncDict[str, Any]:
-        """Return the dict. The first call opens it in another thread, so that the event loop is not blocked."""
-        if not self._is_open:
+        """Return the dict. If it is not open, open it in another thread, so that the event loop is not blocked."""
+        if self._sync._opener.would_block:
             await asyncio.to_thread(self._sync._open)
-            self._is_open = True
         a = self._sync._open().aio
         # Wait until this process has a copy of the dict. No value is stored under the bare prefix, so none is decoded.
         await a.get(self._sync._prefix, timeout=self._timeout)

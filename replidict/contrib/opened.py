@@ -1,6 +1,8 @@
 """Opens the dict for adapters that are configured with a directory, or with the addresses to connect to. Within a
 process, all adapters with the same directory or the same addresses share one dict.
 
+A connected dict stops for good if its cluster is restored or founded again. Its adapters then connect again.
+
 Keys may be secrets, such as session ids or tokens, so `ErrorsWithoutKeys` strips them from encoding errors.
 """
 
@@ -10,12 +12,13 @@ import atexit
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping
+import weakref
+from collections.abc import Iterable, Mapping
 from functools import partial
 from inspect import signature
 from typing import Any
 
-from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict
+from replidict import DecodingError, EncodingError, ReadTimeout, ReplicatedDict, ReplidictError
 from replidict.runtime.paths import expand_home
 
 _SIGNATURE, _CONNECT_SIGNATURE = signature(ReplicatedDict), signature(ReplicatedDict.connect)
@@ -24,6 +27,7 @@ _NOT_BOTH = "give either a directory or connect=, not both: a connected dict has
 
 _opened: dict[str, tuple[Mapping[str, Any], ReplicatedDict[str, Any]]] = {}
 _opening = threading.RLock()
+_stopped: weakref.WeakValueDictionary[int, ReplicatedDict[str, Any]] = weakref.WeakValueDictionary()
 
 
 def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> ReplicatedDict[str, Any]:
@@ -32,7 +36,20 @@ def open_dict(connect: str | Iterable[str] | None = None, **arguments: Any) -> R
         return ReplicatedDict(**arguments)
     if arguments.pop("path", None):
         raise TypeError(_NOT_BOTH)
-    return ReplicatedDict.connect(_listed(connect), **arguments)
+    d: ReplicatedDict[str, Any] = ReplicatedDict.connect(_listed(connect), **arguments)
+    d.on_stop(partial(_note_stop, weakref.ref(d)))  # a strong reference would keep the dict open
+    return d
+
+
+def _note_stop(reference: weakref.ref[ReplicatedDict[str, Any]], error: ReplidictError) -> None:
+    if (d := reference()) is not None:
+        _stopped[id(d)] = d
+
+
+def must_reconnect(d: ReplicatedDict[str, Any]) -> bool:
+    """Whether `open_dict` has connected this dict, and an error has stopped it. A node that has stopped is not opened
+    again, because its directory needs attention."""
+    return id(d) in _stopped
 
 
 def _listed(addresses: str | Iterable[str]) -> list[str]:
@@ -59,8 +76,18 @@ def completed(path: str | os.PathLike[str] | None, arguments: Mapping[str, Any])
     return bound.arguments
 
 
+def _place_of(arguments: Mapping[str, Any]) -> str:
+    return arguments.get("path") or ",".join(map(str, arguments["connect"]))
+
+
+def _usable(place: str) -> tuple[Mapping[str, Any], ReplicatedDict[str, Any]] | None:
+    found = _opened.get(place)
+    return None if found is None or must_reconnect(found[1]) else found
+
+
 def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
-    """Return this process's dict for a directory or for addresses. The first call opens it.
+    """Return this process's dict for a directory or for addresses. The first call opens it, and so does the first
+    call after a connected dict has stopped.
 
     Args:
         arguments: The result of `completed`.
@@ -69,14 +96,16 @@ def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
         ValueError: This process has opened the dict with different arguments.
         ReplidictError: As for `ReplicatedDict`.
     """
-    path = arguments.get("path") or ",".join(map(str, arguments["connect"]))
-    if (found := _opened.get(path)) is None:
+    path = _place_of(arguments)
+    if (found := _usable(path)) is None:
         # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
         lock = _opening
         if not lock.acquire(timeout=arguments["timeout"] if "connect" in arguments else -1):
             raise ReadTimeout(f"this process has not connected to {path} yet: check that the nodes are reachable")
         try:
-            if (found := _opened.get(path)) is None:
+            if (found := _usable(path)) is None:
+                if stopped := _opened.pop(path, None):
+                    stopped[1].close()
                 found = _opened[path] = arguments, open_dict(**arguments)
         finally:
             lock.release()
@@ -86,9 +115,23 @@ def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
     return found[1]
 
 
-def opener(
-    d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any]
-) -> Callable[[], ReplicatedDict[str, Any]]:
+class Opener:
+    """Provides an adapter's dict. `source` is that dict, or the result of `completed`."""
+
+    def __init__(self, source: ReplicatedDict[str, Any] | dict[str, Any]) -> None:
+        self._source = source
+
+    def __call__(self) -> ReplicatedDict[str, Any]:
+        """Return the dict. Opens it if it is not open."""
+        return self._source if isinstance(self._source, ReplicatedDict) else opened(self._source)
+
+    @property
+    def would_block(self) -> bool:
+        """Whether the next call has to open the dict. An event loop must leave that call to another thread."""
+        return not isinstance(self._source, ReplicatedDict) and _usable(_place_of(self._source)) is None
+
+
+def opener(d: Any, path: str | os.PathLike[str] | None, prefix: str, arguments: Mapping[str, Any]) -> Opener:
     """Return a function that returns an adapter's dict: `d`, the dict in the directory `path`, or a connected one.
 
     If the dict is a member of a cluster, `opener` opens it immediately, because the other nodes may need this node for
@@ -112,11 +155,11 @@ def opener(
         complete = completed(path, arguments)
         if any(complete.get(name) for name in ("address", "peers", "join", "discover")):
             opened(complete)
-        return partial(opened, complete)
+        return Opener(complete)
     given = getattr(d, "sync", d)
     if not isinstance(given, ReplicatedDict) or path is not None or arguments:
         raise TypeError("give either a ReplicatedDict, or the arguments to open one: path=... or connect=...")
-    return lambda: given
+    return Opener(given)
 
 
 def argument_of(name: str, value: Any) -> Any:

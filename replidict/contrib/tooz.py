@@ -8,6 +8,8 @@ Rules:
    coordinator stops or its process dies.
 3. Reads are linearizable: they include every write that any coordinator completed before the read began.
 4. Each tooz lock, and the leadership of each group, is a `replidict.Lock`.
+5. If a connected dict has stopped, the next call connects again. Locks are lost then, and `heartbeat` restores the
+   memberships.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ from replidict import (
     Transaction,
 )
 from replidict.contrib.keys import digest
-from replidict.contrib.opened import argument_of, open_dict
+from replidict.contrib.opened import argument_of, must_reconnect, open_dict
 
 GROUPS, MEMBERS, LOCKS, LEADERS = "tooz/groups/", "tooz/members/", "tooz/locks/", "tooz/leaders/"
 """`GROUPS` and `MEMBERS` are prefixes of keys in the dict. `LOCKS` and `LEADERS` are prefixes of the names of locks."""
@@ -108,6 +110,7 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._rejoined = True
         """Whether the memberships are attached to the current lease."""
         self._stopping = False
+        self._connecting = threading.Lock()
 
     # -- start and stop -----------------------------------------------------------------------------------------------
 
@@ -118,14 +121,29 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
                 f"replidict://{self._host}: give a directory of this machine, replidict:///DIRECTORY, or the nodes to "
                 "connect to, replidict://?connect=HOST:PORT,HOST:PORT"
             )
+        self._open()
+
+    def _open(self) -> None:
         defaults: dict[str, Any] = {"share": True} if self._arguments.get("connect") is None else {}
         with _translated():
-            self._d: ReplicatedDict[str, Any] = open_dict(path=self._path, **defaults | self._arguments)
+            d = open_dict(path=self._path, **defaults | self._arguments)
             try:
-                self._lease: Lease = self._d.lease(self._ttl)
+                self._lease: Lease = d.lease(self._ttl)
             except BaseException:
-                self._d.close()
+                d.close()
                 raise
+        self._rejoined = not self._joined
+        self._dict = d
+
+    @property
+    def _d(self) -> ReplicatedDict[str, Any]:
+        """The dict, after connecting again if that is necessary (rule 5)."""
+        if must_reconnect(stopped := self._dict):
+            with self._connecting:
+                if self._dict is stopped and self._started and not self._stopping:
+                    stopped.close()
+                    self._open()
+        return self._dict
 
     @override
     def stop(self) -> None:
@@ -143,7 +161,8 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         self._leading.clear()
         self._acquired.clear()
         self._joined.clear()
-        self._d.close()  # also ends its locks and leases
+        with self._connecting:
+            self._dict.close()  # also ends its locks and leases
 
     @override
     def heartbeat(self) -> float:
@@ -155,13 +174,14 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
         if self._stopping:  # `stop` waits for tooz's heartbeat thread, which retries until this call succeeds
             return self._ttl
         with _translated(), self._joining:
+            d = self._d
             try:
                 self._lease.check()
             except LeaseLost:
-                self._lease, self._rejoined = self._d.lease(self._ttl), False
+                self._lease, self._rejoined = d.lease(self._ttl), False
             if not self._rejoined:
                 members = {_members(group_id, self._member_id): found for group_id, found in self._joined.items()}
-                self._d.set_many(members, lease=self._lease)
+                d.set_many(members, lease=self._lease)
                 self._rejoined = True
         return self._ttl
 
@@ -309,15 +329,15 @@ class ReplidictDriver(coordination.CoordinationDriverCachedRunWatchers):
 
     @override
     def get_lock(self, name: bytes) -> ReplidictLock:
-        return ReplidictLock(self._d, name, self._ttl, self._acquired)
+        return ReplidictLock(lambda: self._d, name, self._ttl, self._acquired)
 
 
 class ReplidictLock(locking.Lock):
     """A tooz lock. It can be exclusive or shared. Requests are granted in the order in which they were made."""
 
-    def __init__(self, d: ReplicatedDict[str, Any], name: bytes, ttl: float, acquired: set[Lock]) -> None:
+    def __init__(self, d: Callable[[], ReplicatedDict[str, Any]], name: bytes, ttl: float, acquired: set[Lock]) -> None:
         super().__init__(name)
-        self._d, self._ttl, self._acquired = d, ttl, acquired
+        self._dict, self._ttl, self._acquired = d, ttl, acquired
         self._in_cluster = _lock_name(LOCKS, name)
         self._held: deque[Lock] = deque()  # one per call to `acquire`; the thread that pops a lock releases it
 
@@ -327,7 +347,7 @@ class ReplidictLock(locking.Lock):
             timeout = blocking
         # A negative timeout is already over, except for -1, which means forever, as it does for `threading.Lock`.
         seconds = -1 if timeout is None or timeout == -1 or timeout > threading.TIMEOUT_MAX else max(timeout, 0)
-        lock = self._d.lock(self._in_cluster, ttl=self._ttl, shared=shared)
+        lock = self._dict().lock(self._in_cluster, ttl=self._ttl, shared=shared)
         with _translated():
             if not (lock.acquire(True, seconds) if blocking else lock.acquire(False)):
                 return False
@@ -353,15 +373,15 @@ class ReplidictLock(locking.Lock):
         if _is_held(lock):
             # Another process may just have broken the lock (rule 3). Without a majority, the lock's ttl decides.
             with suppress(ReplidictError):
-                self._d.barrier(timeout=CONFIRM_TIMEOUT)
+                self._dict().barrier(timeout=CONFIRM_TIMEOUT)
         return _is_held(lock)
 
     @override
     def break_(self) -> bool:
         with _translated():
-            self._d.barrier()  # rule 3
-            tokens = [each.token for each in self._d.locks() if each.name == self._in_cluster]
-            broken = [self._d.break_lock(self._in_cluster, token=token) for token in tokens]
+            self._dict().barrier()  # rule 3
+            tokens = [each.token for each in self._dict().locks() if each.name == self._in_cluster]
+            broken = [self._dict().break_lock(self._in_cluster, token=token) for token in tokens]
         return any(broken)
 
 

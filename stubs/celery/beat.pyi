@@ -16,6 +16,7 @@ class Scheduler:
     app: Celery
     schedule: dict[str, ScheduleEntry]
     max_interval: float
+    connection: Any
     Producer: Callable[..., Any]
     def __init__(self, app: Celery, *args: Any, **kwargs: Any) -> None: ...
     def setup_schedule(self) -> None: ...

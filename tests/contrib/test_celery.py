@@ -13,6 +13,7 @@ from celery import Celery
 from celery.beat import BeatLazyFunc
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import crontab, schedule
+from kombu.transport import memory
 
 from replidict import ClosedError, NotCommitted, OutcomeUnknown
 from replidict.contrib import celery as adapter
@@ -212,6 +213,48 @@ def test_a_sender_without_a_broker_claims_nothing_and_resigns(beats, caplog):
     one, two = beats.start({"job": 60}, broker_write_url=f"amqp://{address}//"), beats.start({"job": 60})
     assert beats.after(60, one) == [] and "can't reach the broker" in caplog.text
     assert beats.after(0, one, two) == ["job"]
+
+
+@pytest.fixture
+def connecting(monkeypatch):
+    """A list of functions that are called with the broker's name whenever a beat connects to one in memory."""
+    hooks, establish = [], memory.Transport.establish_connection
+
+    def hooked(transport):
+        for hook in hooks:
+            hook(transport.client.hostname)
+        return establish(transport)
+
+    monkeypatch.setattr(memory.Transport, "establish_connection", hooked)
+    monkeypatch.setattr(memory.Transport, "connection_errors", (ConnectionError,))
+    return hooks
+
+
+def test_a_beat_fails_over_to_another_broker_and_stays_there(beats, connecting):
+    """So do Celery's own scheduler and its workers."""
+    tried, down = [], {"a", "b"}
+
+    def connect(name):
+        tried.append(name)
+        if name in down:
+            raise ConnectionRefusedError
+
+    connecting.append(connect)
+    beat = beats.start({"job": 60}, broker_write_url=["memory://a", "memory://b", "memory://c"])
+    assert beats.after(60, beat) == beats.after(60, beat) == ["job"]
+    down = {"c"}
+    assert beats.after(60, beat) == ["job"] and "".join(tried) == "abccca"
+
+
+def test_a_beat_that_is_replaced_while_it_connects_still_sends(beats, connecting):
+    """If connecting takes longer than the sender's key lasts, that happens to every beat."""
+    beat = beats.start({"a": 60, "b": 60})
+
+    def replace(_):
+        beats.d[SENDER], beat._renew_at = "another beat", 0
+
+    connecting.append(replace)
+    assert beats.after(60, beat) == ["a", "b"]
 
 
 def test_a_broker_that_fails_while_sending_costs_one_run(beats, caplog):

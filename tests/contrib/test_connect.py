@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack, suppress
 
 import pytest
+import tooz
 from apscheduler.schedulers.background import BackgroundScheduler
+from celery import Celery
 from django.core.exceptions import ImproperlyConfigured
 from limits.errors import ConfigurationError
 from limits.storage import storage_from_string
@@ -15,11 +18,12 @@ from replidict import ReplicatedDict, ReplidictError
 from replidict.contrib import django
 from replidict.contrib.apscheduler import ReplidictJobStore
 from replidict.contrib.cachelib import ReplidictCache
+from replidict.contrib.celery import Scheduler
 from replidict.contrib.key_value import ReplidictStore
 from replidict.contrib.limits import ReplidictStorage
 from replidict.contrib.opened import close_all
 from tests.support.adapters import close_dicts as close_dicts
-from tests.support.clusters import QUICK, free_addresses
+from tests.support.clusters import QUICK, free_addresses, wait_until
 from tests.support.wire import SECRET
 
 pytestmark = pytest.mark.slow
@@ -97,6 +101,58 @@ def test_an_adapter_connects_on_first_use(tmp_path):
     with ReplicatedDict(tmp_path, address=address, options=QUICK) as d:
         assert d.wait_ready(60) and cache.set("key", 1)
         close_all()
+
+
+def test_every_adapter_follows_a_cluster_that_was_founded_again(tmp_path, monkeypatch):
+    """The adapters' dicts stop, as after a restore. The same objects then work again, and none blocks an event loop."""
+    (address,) = free_addresses(1)
+    real_connect = ReplicatedDict.connect
+
+    def connect(*args, **options):
+        assert asyncio._get_running_loop() is None
+        return real_connect(*args, **options)
+
+    monkeypatch.setattr(ReplicatedDict, "connect", connect)
+    # Each has a dict of its own, because their lists of addresses differ.
+    in_a_loop = storage_from_string(f"async+replidict://?connect={address}")
+    store, cache = ReplidictStore(connect=[address] * 2), ReplidictCache(connect=[address] * 3)
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.beat_replidict = {"connect": [address] * 4, "ttl": 2}
+    beat = Scheduler(app)
+    coordinator = coordination.get_coordinator(f"replidict://?connect={address}", b"me")
+    scheduler = BackgroundScheduler(timezone="UTC")
+
+    def all_work(d):
+        beat.tick()
+        with suppress(ReplidictError, tooz.ToozError):
+            asyncio.run(in_a_loop.incr("key", 60))
+            asyncio.run(store.put("key", {}))
+            cache.set("key", 1)
+            coordinator.heartbeat()
+            with lock:
+                return (
+                    prefixes(d) >= {"limits", "key_value", "cachelib", "celery"}
+                    and "tooz/members/group/me" in d
+                    and d.leader("jobs") is not None
+                )
+        return False
+
+    with ExitStack() as stack:
+        with ReplicatedDict(tmp_path / "first", address=address, options=QUICK) as d:
+            scheduler.add_jobstore(ReplidictJobStore(connect=address, leader="jobs"))
+            scheduler.start()
+            stack.callback(scheduler.shutdown)
+            coordinator.start()
+            stack.callback(coordinator.stop)
+            coordinator.join_group_create(b"group")
+            lock = coordinator.get_lock(b"lock")
+            wait_until(lambda: all_work(d), "all adapters work")
+        d = ReplicatedDict(tmp_path / "second", address=address, options=QUICK)
+        stack.enter_context(d)
+        stack.callback(close_all)
+        wait_until(lambda: all_work(d), "all adapters work again")
+        scheduler.add_job("os:getpid")
+        wait_until(lambda: not scheduler.get_jobs(), "the job has run")
 
 
 def test_connect_excludes_a_directory(tmp_path):
