@@ -5,11 +5,12 @@ SEEDS ?= 100
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+PYTEST := $(BIN)/python -m pytest --durations=10
 
 # Which folder imports which, and the like: `make lint` checks that.
 STRUCTURE := tests/test_architecture.py
 
-.PHONY: demo test test-real test-simulated test-slow lint simulate docs release foreign-suites windows clean
+.PHONY: demo test test-real test-simulated test-slow bytecode lint simulate docs release foreign-suites windows clean
 
 demo: $(VENV)/.demo
 	$(BIN)/python -m examples.demo
@@ -20,17 +21,22 @@ $(VENV)/.demo: pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	touch $@
 
-test: $(READY) lint
-	$(MAKE) --jobs=2 --output-sync=target test-real test-simulated
+test: $(READY)
+	$(MAKE) --jobs=3 --output-sync=target lint test-real test-simulated
 
-test-real: $(READY)
-	$(BIN)/python -m pytest --numprocesses=3 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
+test-real: bytecode
+	$(PYTEST) --numprocesses=4 --dist=loadfile -m "not slow and not simulated" --ignore=$(STRUCTURE)
 
-test-slow: $(READY)
-	$(BIN)/python -m pytest --numprocesses=4 --dist=loadfile -m slow
+test-slow: bytecode
+	$(PYTEST) --numprocesses=4 --dist=loadfile -m slow
 
-test-simulated: $(READY)
-	nice -n 19 $(BIN)/python -m pytest -m simulated
+# Only the files that have such tests, because importing all the others takes long.
+test-simulated: bytecode
+	nice -n 19 $(PYTEST) -m simulated $$(grep -rl --include='test_*.py' mark.simulated tests)
+
+# The tests start hundreds of interpreters. With PYTHONDONTWRITEBYTECODE, each of them would compile the package.
+bytecode: $(READY)
+	$(BIN)/python -m compileall -q -j0 -x '/test_' replidict tests examples benchmarks
 
 lint: $(READY)
 	$(BIN)/ruff check .

@@ -45,8 +45,10 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
         faulthandler.dump_traceback_later(seconds, file=node.config.stash[STDERR], exit=True)
 
 
-def pytest_collection_finish() -> None:
-    """Exclude everything that exists before the first test from garbage collection, which runs after each test."""
+@pytest.fixture(autouse=True, scope="module")
+def quick_collections() -> None:
+    """Exclude everything that exists before a module's first test from garbage collection, which runs after each test.
+    Otherwise, it would get slower with every import, cache and report."""
     gc.collect()
     gc.freeze()
 

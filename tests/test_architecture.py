@@ -131,9 +131,14 @@ def parse(module: str) -> ast.Module:
     return ast.parse(path_of(module).read_text())
 
 
+@cache
+def walk(module: str) -> list[ast.AST]:
+    return list(ast.walk(parse(module)))
+
+
 def nodes(module: str, kind: type[Node]) -> list[Node]:
     """Return all nodes of this kind in a module's syntax tree."""
-    return [node for node in ast.walk(parse(module)) if isinstance(node, kind)]
+    return [node for node in walk(module) if isinstance(node, kind)]
 
 
 @cache
