@@ -23,7 +23,7 @@ from replidict.machine.codec import DEFAULT_CODEC
 from replidict.machine.commands import NO_OP
 from replidict.node.raft_node import RaftNode
 from replidict.options import Options
-from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, SnapshotPiece, SnapshotReply
+from replidict.protocol.peer_messages import AppendEntries, AppendReply, Entry, LinksAre, SnapshotPiece, SnapshotReply
 from replidict.raft import install_snapshot, replication
 from replidict.runtime.threads import Workers
 from replidict.storage import directory, log, snapshot, state_table
@@ -53,6 +53,8 @@ class Follower:
 
         class Transport(NoTransport):
             def post(self, address: str, message: Any) -> bool:
+                if isinstance(message, LinksAre):  # Raft doesn't use these reports
+                    return True
                 outer.sent.append(message)
                 assert not outer.engine.store.pending, f"{message} tells of what is not on disk"
                 return True
