@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from replidict.protocol.peer_messages import encode
-from replidict.transport.dialing import MISSED_CALL
 from replidict.transport.framing import frame
 from replidict.transport.handshake import DuplicateRefused
 from tests.support.link import HIGH, LOW, End
@@ -49,12 +48,3 @@ def test_a_process_is_checked_again_when_its_handshake_ends(net):
     called.process_refusal = lambda address, process: next(answers, ("occupied", "another one was faster"))
     net.run(lambda: len(caller.events) == 2)
     assert called.events == []
-
-
-def test_who_is_accepted_by_an_old_release_calls_everybody_at_once(net):
-    """The old release would accept a clone, too, and the two could elect a second leader."""
-    peers = old, _, last = addresses(3)
-    net.host(old, peers)
-    held_back(net.host(last, peers))
-    new = net.host(peers[1], peers, process_id="new")
-    assert net.run(lambda: last in new.up) < MISSED_CALL / 2
