@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import Literal
+from datetime import timedelta
+from typing import Literal, TypeAlias, TypeVar
 
 from replidict.errors import brief
 
@@ -35,6 +36,17 @@ _TYPES: dict[str, tuple[type, ...]] = {
     "int": (int,),
     "bool": (bool,),
 }
+
+
+Other = TypeVar("Other")
+
+Seconds: TypeAlias = float | timedelta
+"""A duration that a program passes to a call."""
+
+
+def as_seconds(duration: Other | timedelta) -> Other | float:
+    """Convert a `timedelta` to seconds. Anything else is returned as it is, for the caller to check."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,6 +129,8 @@ class Options:
         for field in fields(self):
             value = getattr(self, field.name)
             expected = _TYPES.get(str(field.type), (str,))
+            if float in expected:  # all of these are seconds
+                object.__setattr__(self, field.name, value := as_seconds(value))
             if not isinstance(value, expected) or (isinstance(value, bool) and bool not in expected):
                 raise ValueError(f"Options({field.name}={brief(value)}): expected {field.type}")
             may_be_zero = field.name in MAY_BE_ZERO

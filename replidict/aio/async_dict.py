@@ -46,6 +46,8 @@ from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, r
 from replidict.operations.arguments import check_runs, check_takes, ttl_of, warn_of_options
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION
+from replidict.operations.value_codec import Typing
+from replidict.options import Seconds
 from replidict.status import LockInfo, Member, Status
 from replidict.storage.backup import Backup
 
@@ -159,16 +161,26 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return self.sync.ttl(key)
 
     @overload
-    def sub(self, prefix: str, *, type: None = None) -> AsyncDict[str, V]: ...
+    def sub(
+        self, prefix: str, *, type: None = None, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> AsyncDict[str, V]: ...
     @overload
-    def sub(self, prefix: str, *, type: type[T]) -> AsyncDict[str, T]: ...
+    def sub(
+        self, prefix: str, *, type: type[T], exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> AsyncDict[str, T]: ...
     @overload
-    def sub(self, prefix: str, *, type: TypeForm[T]) -> AsyncDict[str, T]: ...
+    def sub(
+        self, prefix: str, *, type: TypeForm[T], exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> AsyncDict[str, T]: ...
     @overload
-    def sub(self, prefix: str, *, type: object) -> AsyncDict[str, Any]: ...
-    def sub(self, prefix: str, *, type: Any = None) -> AsyncDict[str, Any]:
+    def sub(
+        self, prefix: str, *, type: object, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> AsyncDict[str, Any]: ...
+    def sub(
+        self, prefix: str, *, type: Any = None, exact: bool | None = None, keep_unknown: bool | None = None
+    ) -> AsyncDict[str, Any]:
         """Return a dict that contains only the keys that begin with `prefix`. See `ReplicatedDict.sub`."""
-        return self.sync.sub(prefix, type=type).aio
+        return self.sync.sub(prefix, type=type, exact=exact, keep_unknown=keep_unknown).aio
 
     @property
     def revision(self) -> int:
@@ -187,7 +199,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     @overload
     async def get(
-        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
+        self, key: K, /, *, linearizable: bool = ..., max_staleness: Seconds | None = ..., timeout: Seconds | None = ...
     ) -> V | None: ...
     @overload
     async def get(
@@ -196,8 +208,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         default: V | D,
         *,
         linearizable: bool = ...,
-        max_staleness: float | None = ...,
-        timeout: float | None = ...,
+        max_staleness: Seconds | None = ...,
+        timeout: Seconds | None = ...,
     ) -> V | D: ...
     async def get(
         self,
@@ -205,8 +217,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         default: Any = None,
         *,
         linearizable: bool = False,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> Any:
         """Return the value of a key, or `default`. See `ReplicatedDict.get`.
 
@@ -216,7 +228,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return self.sync.get(key, default)
 
     async def versioned(
-        self, key: K, *, linearizable: bool = False, timeout: float | None = None
+        self, key: K, *, linearizable: bool = False, timeout: Seconds | None = None
     ) -> Versioned[V] | None:
         """Return the value of a key and the revision at which it was written, or None if the key is absent.
 
@@ -225,18 +237,18 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         await self._catch_up(linearizable, None, timeout)
         return self.sync.versioned(key)
 
-    async def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
+    async def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
             await self._driver.run(wait)
 
-    async def barrier(self, *, timeout: float | None = None) -> None:
+    async def barrier(self, *, timeout: Seconds | None = None) -> None:
         """Wait until this node's copy includes every write that completed on any node before this call.
 
         Raises `ReadTimeout` if that takes longer than `timeout` seconds.
         """
         await self._driver.run(Waiter.read_barrier, self._core.seconds(timeout), True)
 
-    async def wait_ready(self, timeout: float | None = None) -> bool:
+    async def wait_ready(self, timeout: Seconds | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date. Returns False after a timeout."""
         try:
             await self.barrier(timeout=timeout)
@@ -255,25 +267,26 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         key: K,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store a value. Returns the revision of this write. Cancelling the call does not cancel the write."""
         core, waiter = self._core, self._driver.waiter()
-        prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
-        return await waiter.run(waiter.write(prepared, core.seconds(timeout)))  # type: ignore[arg-type]
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl)
+        return await waiter.run(core.operations.set(waiter, key, value, modifiers, core.seconds(timeout)))  # type: ignore[no-any-return]
 
     async def add(
         self,
         key: K,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the key is absent. Returns whether it was stored.
 
@@ -288,16 +301,17 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         expected: V,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the current value equals `expected`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return await self._driver.run(
             self._core.operations.compare_and_set, key, expected, value, modifiers, self._core.seconds(timeout)
         )
@@ -308,16 +322,17 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         value: V,
         *,
         revision: int,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the current value was written at `revision`. Returns whether it was stored.
 
         Cancelling the call does not cancel the write.
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return await self._driver.run(
             self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
         )
@@ -328,21 +343,22 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         value: V,
         *,
         revision: int | None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int | None:
         """Store a value only if the key is at `revision`. Returns the new revision, or None if nothing was stored.
 
         If `revision` is None, the key must be absent. Cancelling the call does not cancel the write.
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return await self._driver.run(
             self._core.operations.set_if, key, value, revision, modifiers, self._core.seconds(timeout)
         )
 
-    async def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
+    async def expire(self, key: object, ttl: Seconds | None, *, timeout: Seconds | None = None) -> bool:
         """Make a key expire after `ttl` seconds, or never if `ttl` is None. Returns whether the key is present.
 
         Cancelling the call does not cancel the write.
@@ -355,8 +371,8 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         by: int | float | Decimal = 1,
         *,
         default: int | float | Decimal = 0,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int | float | Decimal:
         """Atomically add `by` to the number that is stored for a key. Returns the sum.
 
@@ -366,7 +382,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
             self._core.operations.increment, key, by, default, self._core.seconds(timeout), ttl
         )
 
-    async def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: float | None = None) -> bool:
+    async def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: Seconds | None = None) -> bool:
         """Remove a key, and return whether it was removed. With `revision`, the key must be at that revision.
 
         Cancelling the call does not cancel the write.
@@ -374,10 +390,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(self._core.operations.delete, key, revision, self._core.seconds(timeout))
 
     @overload
-    async def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
+    async def pop(self, key: K, /, *, timeout: Seconds | None = ...) -> V: ...
     @overload
-    async def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
-    async def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
+    async def pop(self, key: K, /, default: V | D, *, timeout: Seconds | None = ...) -> V | D: ...
+    async def pop(self, key: K, /, default: Any = ABSENT, *, timeout: Seconds | None = None) -> Any:
         """Remove a key and return its value.
 
         If the key is absent, returns `default`, or raises `KeyError` if no default is given.
@@ -391,7 +407,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
                 raise
             return default
 
-    async def popitem(self, *, timeout: float | None = None) -> tuple[K, V]:
+    async def popitem(self, *, timeout: Seconds | None = None) -> tuple[K, V]:
         """Remove and return the most recently inserted pair. Raises `KeyError` if the dict is empty.
 
         Cancelling the call does not cancel the write. If the pair is removed anyway, it is lost.
@@ -400,18 +416,18 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     @overload
     async def setdefault(
-        self: AsyncDict[K, D | None], key: K, default: None = None, *, timeout: float | None = ...
+        self: AsyncDict[K, D | None], key: K, default: None = None, *, timeout: Seconds | None = ...
     ) -> D | None: ...
     @overload
-    async def setdefault(self, key: K, default: V, *, timeout: float | None = ...) -> V: ...
-    async def setdefault(self, key: K, default: Any = None, *, timeout: float | None = None) -> Any:
+    async def setdefault(self, key: K, default: V, *, timeout: Seconds | None = ...) -> V: ...
+    async def setdefault(self, key: K, default: Any = None, *, timeout: Seconds | None = None) -> Any:
         """Store `default` if the key is absent. Returns the value that the key has afterwards.
 
         Cancelling the call does not cancel the write.
         """
         return await self._driver.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
 
-    async def clear(self, *, timeout: float | None = None) -> None:
+    async def clear(self, *, timeout: Seconds | None = None) -> None:
         """Remove all keys. Cancelling the call does not cancel the write."""
         await self._driver.run(self._core.operations.clear, self._core.seconds(timeout))
 
@@ -436,10 +452,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         self,
         pairs: Pairs[K, V],
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store many values in one command, with the options of `set`. Returns the revision of this write.
 
@@ -448,7 +464,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
         return await self._driver.run(self._core.operations.set_many, pairs, modifiers, self._core.seconds(timeout))
 
-    async def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
+    async def delete_many(self, keys: Iterable[K], *, timeout: Seconds | None = None) -> int:
         """Remove many keys in one command. Returns how many were present.
 
         A large command is split, and cancelling the call has the same effect as cancelling `update`.
@@ -495,7 +511,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
     @asynccontextmanager
     async def transaction(
-        self, *, linearizable: bool = False, fence: Held | None = None, timeout: float | None = None
+        self, *, linearizable: bool = False, fence: Held | None = None, timeout: Seconds | None = None
     ) -> AsyncIterator[Transaction[K, V]]:
         """Read and write several keys atomically. See `ReplicatedDict.transaction` for arguments and errors.
 
@@ -527,7 +543,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         *args: *Arguments,
         attempts: int | None = ...,
         fence: Held | None = ...,
-        timeout: float | None = ...,
+        timeout: Seconds | None = ...,
     ) -> Returned: ...
     @overload
     async def transact(
@@ -536,7 +552,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         *args: *Arguments,
         attempts: int | None = ...,
         fence: Held | None = ...,
-        timeout: float | None = ...,
+        timeout: Seconds | None = ...,
     ) -> Returned: ...
     async def transact(
         self,
@@ -544,7 +560,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         *args: *Arguments,
         attempts: int | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Any:
         """Run `function(t, *args)` as one transaction, and retry after conflicts with other writes.
 
@@ -596,16 +612,22 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
     # -- streams and queues --------------------------------------------------------------------------------------------
 
     @overload
-    def stream(self, prefix: str, *, type: None = None, keep: int | None = ...) -> Stream[V]: ...
+    def stream(
+        self, prefix: str, *, type: None = None, exact: bool | None = ..., keep: int | None = ...
+    ) -> Stream[V]: ...
     @overload
-    def stream(self, prefix: str, *, type: type[T], keep: int | None = ...) -> Stream[T]: ...
+    def stream(self, prefix: str, *, type: type[T], exact: bool | None = ..., keep: int | None = ...) -> Stream[T]: ...
     @overload
-    def stream(self, prefix: str, *, type: TypeForm[T], keep: int | None = ...) -> Stream[T]: ...
+    def stream(
+        self, prefix: str, *, type: TypeForm[T], exact: bool | None = ..., keep: int | None = ...
+    ) -> Stream[T]: ...
     @overload
-    def stream(self, prefix: str, *, type: object, keep: int | None = ...) -> Stream[Any]: ...
-    def stream(self, prefix: str, *, type: Any = None, keep: int | None = None) -> Stream[Any]:
+    def stream(self, prefix: str, *, type: object, exact: bool | None = ..., keep: int | None = ...) -> Stream[Any]: ...
+    def stream(
+        self, prefix: str, *, type: Any = None, exact: bool | None = None, keep: int | None = None
+    ) -> Stream[Any]:
         """Return a numbered history of values under a prefix. See `ReplicatedDict.stream`."""
-        return Stream(self._for_entries(prefix, type), prefix, keep)
+        return Stream(self._for_entries(prefix, Typing(type, exact)), prefix, keep)
 
     @overload
     def queue(
@@ -613,9 +635,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: None = None,
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[V]: ...
     @overload
     def queue(
@@ -623,9 +646,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: type[T],
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -633,9 +657,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: TypeForm[T],
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -643,32 +668,34 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: object,
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[Any]: ...
     def queue(
         self,
         prefix: str,
         *,
         type: Any = None,
-        ttl: float = 10.0,
+        exact: bool | None = None,
+        ttl: Seconds = 10.0,
         max_attempts: int | None = None,
-        time_limit: float | None = None,
+        time_limit: Seconds | None = None,
     ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node. See `ReplicatedDict.queue`."""
-        return Queue(self._for_entries(prefix, type), prefix, ttl, max_attempts, time_limit)
+        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit)
 
-    def queues(self, *, timeout: float | None = None) -> dict[str, JobCounts]:
+    def queues(self, *, timeout: Seconds | None = None) -> dict[str, JobCounts]:
         """Return the counts of all queues, by prefix. See `ReplicatedDict.queues`."""
         return all_counts(self._core, timeout)
 
-    def _for_entries(self, prefix: str, kind: Any) -> AsyncDict[Any, Any]:
-        return self.sync._for_entries(prefix, kind).aio
+    def _for_entries(self, prefix: str, given: Typing) -> AsyncDict[Any, Any]:
+        return self.sync._for_entries(prefix, given).aio
 
     # -- leases, locks and leaders -------------------------------------------------------------------------------------
 
-    def lease(self, ttl: float = 10.0) -> Taking[Lease]:
+    def lease(self, ttl: Seconds = 10.0) -> Taking[Lease]:
         """Request a lease. The node's own thread renews it. See `ReplicatedDict.lease` for arguments and errors.
 
         Returns:
@@ -690,7 +717,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         return Taking(take)
 
-    def register(self, key: K, value: V, *, ttl: float = 10.0) -> Taking[Registration[V]]:
+    def register(self, key: K, value: V, *, ttl: Seconds = 10.0) -> Taking[Registration[V]]:
         """Store a key that exists for as long as this process lives. See `ReplicatedDict.register`.
 
         Returns:
@@ -710,7 +737,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
         return Taking(take)
 
-    def lock(self, name: str, *, ttl: float = 10.0, shared: bool = False, info: str = "") -> Lock:
+    def lock(self, name: str, *, ttl: Seconds = 10.0, shared: bool = False, info: str = "") -> Lock:
         """Create a lock that only one process of the cluster can hold at a time. See `ReplicatedDict.lock`.
 
         Example:
@@ -720,7 +747,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         return Lock(self._driver, lock_spec(name, ttl, shared, info))
 
-    def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Lock:
+    def semaphore(self, name: str, permits: int, *, ttl: Seconds = 10.0, info: str = "") -> Lock:
         """Create a semaphore with this number of permits for the whole cluster. See `ReplicatedDict.semaphore`."""
         return Lock(self._driver, permit_spec(name, permits, ttl, info))
 
@@ -731,7 +758,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         return self.sync.locks()
 
-    async def break_lock(self, name: str, *, token: int, timeout: float | None = None) -> bool:
+    async def break_lock(self, name: str, *, token: int, timeout: Seconds | None = None) -> bool:
         """Take a lock away from its holder. See `ReplicatedDict.break_lock`.
 
         If the call is cancelled, the holder may still lose the lock.
@@ -739,7 +766,7 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         return await self._driver.run(self._core.operations.break_lock, name, token, self._core.seconds(timeout))
 
     def run_as_leader(
-        self, name: str, work: Callable[[Held], Awaitable[object]], *, ttl: float = 10.0, info: str = ""
+        self, name: str, work: Callable[[Held], Awaitable[object]], *, ttl: Seconds = 10.0, info: str = ""
     ) -> Leadership:
         """Run a coroutine function in only one process of the cluster at a time: the leader.
 
@@ -783,15 +810,15 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
         """
         return await in_thread(self.sync.members)
 
-    async def add_peer(self, address: str, *, voter: bool = True, timeout: float | None = None) -> None:
+    async def add_peer(self, address: str, *, voter: bool = True, timeout: Seconds | None = None) -> None:
         """Add a member, or promote a learner to a voter. See `ReplicatedDict.add_peer`."""
         await in_thread(lambda: self.sync.add_peer(address, voter=voter, timeout=timeout))
 
-    async def remove_peer(self, address: str, *, force: bool = False, timeout: float | None = None) -> None:
+    async def remove_peer(self, address: str, *, force: bool = False, timeout: Seconds | None = None) -> None:
         """Remove a member. See `ReplicatedDict.remove_peer`."""
         await in_thread(lambda: self.sync.remove_peer(address, force=force, timeout=timeout))
 
-    async def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> None:
+    async def transfer_leadership(self, to: str | None = None, *, timeout: Seconds | None = None) -> None:
         """Transfer the leadership to another voter. See `ReplicatedDict.transfer_leadership`."""
         await in_thread(lambda: self.sync.transfer_leadership(to, timeout=timeout))
 
@@ -812,7 +839,10 @@ class AsyncDict(Unpicklable, Collection[K], Reversible[K], Generic[K, V]):
 
 
 async def catch_up(
-    a: AsyncDict[Any, Any], linearizable: bool = False, max_staleness: float | None = None, timeout: float | None = None
+    a: AsyncDict[Any, Any],
+    linearizable: bool = False,
+    max_staleness: Seconds | None = None,
+    timeout: Seconds | None = None,
 ) -> None:
     """Wait for this node's copy to catch up, as `get` would with these arguments, but don't read a value."""
     await a._catch_up(linearizable, max_staleness, timeout)

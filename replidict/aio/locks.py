@@ -10,6 +10,7 @@ from replidict.aio.waiting import Driver
 from replidict.api.locks import BaseLock, Held
 from replidict.copy.locks import LockSpec
 from replidict.errors import ReplidictError
+from replidict.options import Seconds
 
 
 class Lock(BaseLock):
@@ -35,7 +36,7 @@ class Lock(BaseLock):
     def _owner() -> int:
         return id(asyncio.current_task())
 
-    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:
         """Acquire the lock, waiting for at most `timeout` seconds (-1: no limit).
 
         With `blocking=False` or `timeout=0`, the lock is acquired only if it is free now. The call still waits for the

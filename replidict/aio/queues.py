@@ -16,6 +16,7 @@ from replidict.api.streams import BaseStream, Entry, EntryReader, after_of
 from replidict.api.transaction import Transaction, warn_if_in_body
 from replidict.copy.waiting import Steps, Waiter
 from replidict.machine import commands as cmd
+from replidict.options import Seconds
 
 
 class HasDriver(HasCore[V], Protocol[V]):
@@ -36,11 +37,11 @@ class Stream(BaseStream[V]):
         self._driver = d._driver
 
     @overload
-    def append(self, value: V, t: None = None, *, timeout: float | None = None) -> Coroutine[Any, Any, int]: ...
+    def append(self, value: V, t: None = None, *, timeout: Seconds | None = None) -> Coroutine[Any, Any, int]: ...
     @overload
     def append(self, value: V, t: Transaction[Any, Any]) -> None: ...
     def append(
-        self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: float | None = None
+        self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: Seconds | None = None
     ) -> Coroutine[Any, Any, int] | None:
         """Append a value: `await stream.append(value)`, or `stream.append(value, t)` with a transaction.
 
@@ -52,10 +53,10 @@ class Stream(BaseStream[V]):
         warn_if_in_body(self._core.copy, "append")
         return self._append_now(value, timeout)
 
-    async def _append_now(self, value: V, timeout: float | None) -> int:
+    async def _append_now(self, value: V, timeout: Seconds | None) -> int:
         return await self._driver.run(self._append, value, timeout)
 
-    async def destroy(self, *, timeout: float | None = None) -> None:
+    async def destroy(self, *, timeout: Seconds | None = None) -> None:
         """Remove all entries, and the stream's counter. See `replidict.Stream.destroy`."""
         await self._driver.run(self._destroy, timeout)
 
@@ -87,7 +88,7 @@ class Following(WaitingIterator[Entry[V]], Generic[V]):
         super().__init__(d._driver)
         self._reader = EntryReader(d._core, prefix, after, self._waiter.wake)
 
-    async def next(self, timeout: float | None = None) -> Entry[V] | None:
+    async def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry. If the call is cancelled, no entry is lost. See `replidict.Following.next`."""
         return await self._next(timeout)
 
@@ -123,7 +124,7 @@ class Job(BaseJob[V]):
     async def _done(self) -> None:
         await self._driver.run(self._finish)
 
-    def give_back(self, delay: float = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
+    def give_back(self, delay: Seconds = 0.0, count: bool = True) -> Coroutine[Any, Any, None]:
         """Give the job back, so that any worker can take it. See `replidict.Job.give_back`."""
         self._unawaited = steps = partial(self._give_back, delay=delay, count=count)
         return self._give_back_or_fail(steps)
@@ -137,7 +138,7 @@ class Job(BaseJob[V]):
         self._unawaited = None
         await self._driver.run(steps)
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
+    async def wait_lost(self, timeout: Seconds | None = None) -> bool:
         """Wait until `lost` is set, without blocking the event loop. Returns whether it is set.
 
         A job that ends normally is never lost, so run this in a task, and cancel the task when the work is done.
@@ -175,7 +176,12 @@ class Queue(BaseQueue[V]):
     """
 
     def __init__(
-        self, d: HasDriver[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None
+        self,
+        d: HasDriver[V],
+        prefix: str,
+        ttl: Seconds,
+        max_attempts: int | None = None,
+        time_limit: Seconds | None = None,
     ) -> None:
         super().__init__(d, prefix, ttl, max_attempts, time_limit)
         self._driver = d._driver
@@ -187,13 +193,13 @@ class Queue(BaseQueue[V]):
         t: None = None,
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Seconds = 0.0,
         unique: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Coroutine[Any, Any, int]: ...
     @overload
     def put(
-        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: float = 0.0, unique: str | None = None
+        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: Seconds = 0.0, unique: str | None = None
     ) -> None: ...
     def put(
         self,
@@ -201,9 +207,9 @@ class Queue(BaseQueue[V]):
         t: Transaction[Any, Any] | None = None,
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Seconds = 0.0,
         unique: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Coroutine[Any, Any, int] | None:
         """Add a job: `await jobs.put(value)`, or `jobs.put(value, t)` with a transaction.
 
@@ -215,10 +221,12 @@ class Queue(BaseQueue[V]):
         warn_if_in_body(self._core.copy, "put")
         return self._put_now(value, priority, delay, unique, timeout)
 
-    async def _put_now(self, value: V, priority: int, delay: float, unique: str | None, timeout: float | None) -> int:
+    async def _put_now(
+        self, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
+    ) -> int:
         return await self._driver.run(self._put, value, priority, delay, unique, timeout)
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Taking[Job[V]]:
+    def get(self, block: bool = True, timeout: Seconds | None = None) -> Taking[Job[V]]:
         """Take the first free job: `job = await jobs.get()`, `async with jobs.get() as job`, or in a task.
 
         If the call is cancelled after it has taken a job, the job is given back, as it is when an `async with` block
@@ -226,17 +234,17 @@ class Queue(BaseQueue[V]):
         """
         return Taking(lambda: self._get(block, timeout))
 
-    async def _get(self, block: bool, timeout: float | None) -> Job[V]:
+    async def _get(self, block: bool, timeout: Seconds | None) -> Job[V]:
         return Job(self._driver, await self._driver.run(self._take, block, timeout))
 
-    async def retry(self, number: int, *, timeout: float | None = None) -> bool:
+    async def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. See `replidict.Queue.retry`."""
         return await self._driver.run(self._change, cmd.RetryJob, number, timeout)
 
-    async def cancel(self, number: int, *, timeout: float | None = None) -> bool:
+    async def cancel(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Remove a job, whatever its state. See `replidict.Queue.cancel`."""
         return await self._driver.run(self._change, cmd.CancelJob, number, timeout)
 
-    async def destroy(self, *, timeout: float | None = None) -> None:
+    async def destroy(self, *, timeout: Seconds | None = None) -> None:
         """Remove all jobs, and the queue's counter. See `replidict.Queue.destroy`."""
         await self._driver.run(self._destroy, timeout)

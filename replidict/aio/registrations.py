@@ -7,6 +7,7 @@ from typing import Self
 from replidict.aio.waiting import Driver
 from replidict.api.core import V
 from replidict.api.registrations import BaseRegistration
+from replidict.options import Seconds
 
 
 class Registration(BaseRegistration[V]):
@@ -19,7 +20,7 @@ class Registration(BaseRegistration[V]):
         >>> await registration.close()
     """
 
-    def __init__(self, driver: Driver, key: object, ttl: float) -> None:
+    def __init__(self, driver: Driver, key: object, ttl: Seconds) -> None:
         super().__init__(driver.core, key, ttl)
         self._driver = driver
 

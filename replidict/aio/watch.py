@@ -9,6 +9,7 @@ from replidict.aio.waiting import Driver, TaskWaiter
 from replidict.api.core import K, V
 from replidict.api.watch import BaseIterator, BaseWatch, Change, ChangeReader, Given, Reader
 from replidict.errors import ClosedError
+from replidict.options import Seconds
 
 AT_ONCE = 32
 """`next` yields to the event loop once in this many calls, so that other tasks can run even if there is always
@@ -24,7 +25,7 @@ class WaitingIterator(BaseIterator[Given]):
         super().__init__(driver.core, driver.waiter())
         self._given = 0
 
-    async def _next(self, timeout: float | None) -> Given | None:
+    async def _next(self, timeout: Seconds | None) -> Given | None:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
         self._given += 1
         if self._given % AT_ONCE == 0:
@@ -70,7 +71,7 @@ class Watch(BaseWatch[K, V], WaitingIterator[Change[K, V]]):
         if self._reader.wants_state:
             self._reader.request_snapshot()
 
-    async def next(self, timeout: float | None = None) -> Change[K, V] | None:
+    async def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:
         """Wait for the next change. If the call is cancelled, no change is lost: the next call returns it.
 
         Args:

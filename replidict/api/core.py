@@ -22,8 +22,8 @@ from replidict.machine.custom_codec import labelled
 from replidict.operations.arguments import seconds_of, text_of
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.operations import Operations
-from replidict.operations.value_codec import ValueCodec
-from replidict.options import Options
+from replidict.operations.value_codec import INHERITED, Typing, ValueCodec
+from replidict.options import Options, Seconds
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.status import Member, Status
 from replidict.storage.backup import Backup
@@ -133,15 +133,15 @@ class DictCore(Generic[K, V]):
         weakref.finalize(core, runner.close_unreferenced).atexit = False
         return core
 
-    def sub(self, prefix: str, kind: Any = None) -> DictCore[str, Any]:
-        """Return the core of a sub-dict. `kind` is its `type=`."""
+    def sub(self, prefix: str, given: Typing = INHERITED) -> DictCore[str, Any]:
+        """Return the core of a sub-dict."""
         keyspace = self.keyspace.sub(prefix)
-        return self.view(keyspace, self.codec.for_view(keyspace, kind))
+        return self.view(keyspace, self.codec.for_view(keyspace, given))
 
-    def for_entries(self, prefix: str, kind: Any) -> DictCore[K, Any]:
-        """Return the core for a queue or a stream, whose codec takes full keys. `kind` is its `type=`."""
+    def for_entries(self, prefix: str, given: Typing) -> DictCore[K, Any]:
+        """Return the core for a queue or a stream, whose codec takes full keys."""
         entries = self.keyspace.full_prefix(text_of(prefix, "prefix", 1))
-        codec = self.codec.for_view(self.keyspace.whole, kind, entries)
+        codec = self.codec.for_view(self.keyspace.whole, given, entries)
         return self if codec is self.codec else self.view(self.keyspace, codec)
 
     def view(self, keyspace: Keyspace, codec: ValueCodec) -> DictCore[Any, Any]:
@@ -150,7 +150,7 @@ class DictCore(Generic[K, V]):
         core.parent = self
         return core
 
-    def seconds(self, timeout: float | None) -> float:
+    def seconds(self, timeout: Seconds | None) -> float:
         """Validate the `timeout` of a call, and return it. None stands for the dict's timeout."""
         return self.timeout if timeout is None else seconds_of(timeout, "timeout")
 
@@ -165,7 +165,7 @@ class DictCore(Generic[K, V]):
             self.copy.await_copy()
 
     def wait_before_read(
-        self, linearizable: bool, max_staleness: float | None, timeout: float | None
+        self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None
     ) -> Callable[[Waiter], Steps[None]] | None:
         """Return the wait that a read with the arguments of `get` needs, or None if the copy can be read at once."""
         copy = self.copy

@@ -12,6 +12,7 @@ from replidict.copy.statistics import Recent
 from replidict.errors import brief
 from replidict.machine.queues import JobRecord
 from replidict.operations.queues import jobs_of
+from replidict.operations.value_codec import Typing
 from replidict.options import Options
 from replidict.server.node_runner import NodeRunner
 
@@ -37,7 +38,7 @@ def without_type(d: ReplicatedDict[Any, Any]) -> ReplicatedDict[Any, Any]:
     core = core_of(d)
     if core.codec.converter is None:
         return d
-    return SubDict(core.view(core.keyspace, core.codec.for_view(core.keyspace, Any)))
+    return SubDict(core.view(core.keyspace, core.codec.for_view(core.keyspace, Typing(Any))))
 
 
 def options_of(d: ReplicatedDict[Any, Any]) -> Options:

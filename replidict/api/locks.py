@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 from replidict.api.core import DictCore, Unpicklable
@@ -22,7 +23,8 @@ from replidict.errors import (
     waits_for_itself,
 )
 from replidict.machine.locks import EXCLUSIVE
-from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, text_of, ttl_of
+from replidict.operations.arguments import HAND_OVER, check_plain, check_takes, seconds_of, text_of, ttl_of
+from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import in_node_thread
 from replidict.status import LockInfo
@@ -275,11 +277,11 @@ def current_holders(waiter: Waiter, name: str, seconds: float) -> Steps[tuple[Lo
 
 def check_flag(value: object, name: str) -> None:
     """Raise `TypeError` if a float or str is passed where a bool is expected, as `threading.Lock` does."""
-    if isinstance(value, float | str):
+    if isinstance(value, float | str | timedelta):
         raise TypeError(f"{name}={brief(value)}: must be True or False; the number of seconds to wait is timeout=")
 
 
-def waiting_for(blocking: object, timeout: float | None, answer: float) -> tuple[bool, float | None]:
+def waiting_for(blocking: object, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:
     """Return whether to wait if the lock is not free, and the timeout in seconds (None: no limit).
 
     `blocking` and `timeout` have the same meaning and raise the same errors as in `threading.Lock.acquire`, but
@@ -287,6 +289,8 @@ def waiting_for(blocking: object, timeout: float | None, answer: float) -> tuple
     cluster's answer.
     """
     check_flag(blocking, "blocking")
+    if isinstance(timeout, timedelta):
+        timeout = seconds_of(timeout, "timeout")  # -1 second must not mean "no limit"
     timeout = -1 if timeout is None else timeout
     if not blocking and timeout != -1:
         raise ValueError("can't specify a timeout for a non-blocking call")
@@ -354,7 +358,9 @@ class BaseLock(Unpicklable):
         """
         return len(self._core.copy.lock_infos(self.name)) >= max(self._spec.permits, 1)
 
-    def _acquire(self, waiter: Waiter, blocking: bool, timeout: float | None, warn: bool = True) -> Steps[Held | None]:
+    def _acquire(
+        self, waiter: Waiter, blocking: bool, timeout: Seconds | None, warn: bool = True
+    ) -> Steps[Held | None]:
         wait, seconds = waiting_for(blocking, timeout, self._core.timeout)
         held = yield from acquire(waiter, self._core, self._spec, seconds, wait, warn)
         if held is not None:
@@ -408,7 +414,7 @@ class Lock(BlockingLock):
         1
     """
 
-    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = -1) -> bool:
         """Acquire the lock.
 
         Args:
@@ -467,7 +473,7 @@ class Semaphore(BlockingLock):
         False
     """
 
-    def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Seconds | None = None) -> bool:
         """Acquire a permit.
 
         Args:
@@ -517,14 +523,14 @@ class Semaphore(BlockingLock):
 # Validation of the arguments of `lock` and `semaphore`.
 
 
-def lock_spec(name: str, ttl: float, shared: bool, info: str) -> LockSpec:
+def lock_spec(name: str, ttl: Seconds, shared: bool, info: str) -> LockSpec:
     """Validate the arguments of `ReplicatedDict.lock`. Raises `ValueError` if one of them is invalid."""
     if not isinstance(shared, bool):
         raise ValueError(f"shared={brief(shared)}: must be True or False")
     return LockSpec(text_of(name, "name", 1), ttl_of(ttl), shared, EXCLUSIVE, text_of(info, "info", 0))
 
 
-def permit_spec(name: str, permits: int, ttl: float, info: str) -> LockSpec:
+def permit_spec(name: str, permits: int, ttl: Seconds, info: str) -> LockSpec:
     """Validate the arguments of `ReplicatedDict.semaphore`. Raises `ValueError` if one of them is invalid."""
     if isinstance(permits, bool) or not isinstance(permits, int) or not 0 < permits < 2**31:
         raise ValueError(f"permits={brief(permits)}: must be a positive number")

@@ -21,6 +21,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.queues import ERROR_MAX, PRIORITY_MAX, JobState, key_of
 from replidict.operations.arguments import number_of, seconds_of, text_of, ttl_of
 from replidict.operations.queues import adopting, change_job, counts_of, destroy, jobs_of
+from replidict.options import Seconds, as_seconds
 
 
 class JobCounts(NamedTuple):
@@ -200,7 +201,7 @@ class BaseJob(Unpicklable, Generic[V]):
         except LockLost as error:
             raise LeaseLost(f"job {self.number} no longer belongs to this worker: {error}") from None
 
-    def _wait_lost(self, waiter: Waiter, timeout: float | None) -> Steps[bool]:
+    def _wait_lost(self, waiter: Waiter, timeout: Seconds | None) -> Steps[bool]:
         seconds, lost = inf if timeout is None else seconds_of(timeout, "timeout"), Pending(waiter)
         try:
             self._core.copy.locks.call_when_lost(self._request, lost.finish)
@@ -212,7 +213,7 @@ class BaseJob(Unpicklable, Generic[V]):
     def _finish(self, waiter: Waiter) -> Steps[None]:
         return self._end(waiter, cmd.FinishJob(self._job.item.key, self._request.number), FINISHED)
 
-    def _give_back(self, waiter: Waiter, delay: float, count: bool) -> Steps[None]:
+    def _give_back(self, waiter: Waiter, delay: Seconds, count: bool) -> Steps[None]:
         number, rest_ms = self._request.number, milliseconds(seconds_of(delay, "delay")) if delay else 0
         operation = cmd.GiveBackJob(number, rest_ms) if count else cmd.EndAttempt(number, rest_ms, count=False)
         return self._end(waiter, operation, GIVEN_BACK)
@@ -325,7 +326,7 @@ class Job(BaseJob[V]):
         else:
             self._finish_with(t)
 
-    def give_back(self, delay: float = 0.0, count: bool = True) -> None:
+    def give_back(self, delay: Seconds = 0.0, count: bool = True) -> None:
         """Give the job back, so that any worker can take it.
 
         Args:
@@ -382,7 +383,12 @@ class BaseQueue(Unpicklable, Generic[V]):
     _instead = "open the directory there with share=True, and call queue() there"
 
     def __init__(
-        self, d: HasCore[V], prefix: str, ttl: float, max_attempts: int | None = None, time_limit: float | None = None
+        self,
+        d: HasCore[V],
+        prefix: str,
+        ttl: Seconds,
+        max_attempts: int | None = None,
+        time_limit: Seconds | None = None,
     ) -> None:
         """Raises `ValueError` for invalid arguments."""
         core = d._core
@@ -392,7 +398,7 @@ class BaseQueue(Unpicklable, Generic[V]):
             raise ValueError(f"max_attempts=0: must be {attempts}")
         if time_limit is not None and not seconds_of(time_limit, "time_limit"):
             raise ValueError("time_limit=0: must be a positive number of seconds, or None for no limit")
-        limit_ms = 0 if time_limit is None else milliseconds(time_limit)
+        limit_ms = 0 if time_limit is None else milliseconds(as_seconds(time_limit))
         self._spec = JobSpec(self._prefix, ttl_of(ttl), int(max_attempts or 0), limit_ms)
 
     def __len__(self) -> int:
@@ -455,7 +461,7 @@ class BaseQueue(Unpicklable, Generic[V]):
             found.append(JobInfo(job.number, value, job.state, job.attempts, job.priority, job.unique, job.error))
         return found
 
-    def _putting(self, value: V, priority: int, delay: float, unique: str | None) -> cmd.PutJob:
+    def _putting(self, value: V, priority: int, delay: Seconds, unique: str | None) -> cmd.PutJob:
         """Validate the arguments of `put`, and return its operation."""
         if isinstance(priority, bool) or not isinstance(priority, int) or not -PRIORITY_MAX < priority < PRIORITY_MAX:
             raise ValueError(
@@ -468,7 +474,7 @@ class BaseQueue(Unpicklable, Generic[V]):
         return cmd.PutUniqueJob(self._prefix, data, int(priority), rest_ms, text_of(unique, "unique", 1))
 
     def _put(
-        self, waiter: Waiter, value: V, priority: int, delay: float, unique: str | None, timeout: float | None
+        self, waiter: Waiter, value: V, priority: int, delay: Seconds, unique: str | None, timeout: Seconds | None
     ) -> Steps[int]:
         seconds, put = self._core.seconds(timeout), self._putting(value, priority, delay, unique)
         yield from adopting(waiter, self._prefix, True, seconds)
@@ -481,23 +487,23 @@ class BaseQueue(Unpicklable, Generic[V]):
         t: Transaction[Any, Any],
         value: V,
         priority: int,
-        delay: float,
+        delay: Seconds,
         unique: str | None,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> None:
         state = state_of(t, self._core.copy, "put(value, t)", timeout)
         state.entries.append(self._putting(value, priority, delay, unique))
 
     def _change(
-        self, waiter: Waiter, kind: type[cmd.RetryJob | cmd.CancelJob], number: int, timeout: float | None
+        self, waiter: Waiter, kind: type[cmd.RetryJob | cmd.CancelJob], number: int, timeout: Seconds | None
     ) -> Steps[bool]:
         operation = kind(self._prefix, number_of(number, "number", "the number of a job"))
         return change_job(waiter, operation, self._core.seconds(timeout))
 
-    def _destroy(self, waiter: Waiter, timeout: float | None) -> Steps[None]:
+    def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
         return destroy(waiter, self._prefix, True, self._core.seconds(timeout))
 
-    def _take(self, waiter: Waiter, block: bool, timeout: float | None) -> Steps[Held]:
+    def _take(self, waiter: Waiter, block: bool, timeout: Seconds | None) -> Steps[Held]:
         core = self._core
         wait, seconds = wait_arguments(block, timeout, core.timeout)
         if core.copy.series(self._prefix) is None:
@@ -526,13 +532,13 @@ class Queue(BaseQueue[V]):
         t: None = None,
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Seconds = 0.0,
         unique: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int: ...
     @overload
     def put(
-        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: float = 0.0, unique: str | None = None
+        self, value: V, t: Transaction[Any, Any], *, priority: int = 0, delay: Seconds = 0.0, unique: str | None = None
     ) -> None: ...
     def put(
         self,
@@ -540,9 +546,9 @@ class Queue(BaseQueue[V]):
         t: Transaction[Any, Any] | None = None,
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Seconds = 0.0,
         unique: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int | None:
         """Add a job. If workers are waiting, the one that has waited longest gets it.
 
@@ -579,7 +585,7 @@ class Queue(BaseQueue[V]):
         warn_if_in_body(self._core.copy, "put")
         return self._core.run(self._put, value, priority, delay, unique, timeout)
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Job[V]:
+    def get(self, block: bool = True, timeout: Seconds | None = None) -> Job[V]:
         """Take the next available job, or wait for one if there is none.
 
         Args:
@@ -605,7 +611,7 @@ class Queue(BaseQueue[V]):
         """
         return Job(self._core, self._core.run(self._take, block, timeout))
 
-    def retry(self, number: int, *, timeout: float | None = None) -> bool:
+    def retry(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Make a failed job wait for a worker again. Its attempts start over.
 
         Args:
@@ -627,7 +633,7 @@ class Queue(BaseQueue[V]):
         """
         return self._core.run(self._change, cmd.RetryJob, number, timeout)
 
-    def cancel(self, number: int, *, timeout: float | None = None) -> bool:
+    def cancel(self, number: int, *, timeout: Seconds | None = None) -> bool:
         """Remove a job, whatever its state. If a worker has the job, `job.lost` is set, and `done` raises `LeaseLost`.
 
         Args:
@@ -647,7 +653,7 @@ class Queue(BaseQueue[V]):
         """
         return self._core.run(self._change, cmd.CancelJob, number, timeout)
 
-    def destroy(self, *, timeout: float | None = None) -> None:
+    def destroy(self, *, timeout: Seconds | None = None) -> None:
         """Remove all jobs, whatever their state, and the queue's counter. Numbers then start at 1 again.
 
         A long queue is removed in several commands, so that other writes don't have to wait. If the call fails, some
@@ -668,7 +674,7 @@ class Queue(BaseQueue[V]):
         self._core.run(self._destroy, timeout)
 
 
-def all_counts(core: DictCore[Any, Any], timeout: float | None) -> dict[str, JobCounts]:
+def all_counts(core: DictCore[Any, Any], timeout: Seconds | None) -> dict[str, JobCounts]:
     """Return the counts of all queues of a dict or sub-dict, sorted by prefix."""
     copy, own = core.copy, core.keyspace.full_prefix("")
     copy.await_copy(core.seconds(timeout))
@@ -676,7 +682,7 @@ def all_counts(core: DictCore[Any, Any], timeout: float | None) -> dict[str, Job
     return {prefix.removeprefix(own): JobCounts(*each) for prefix, each in counts if prefix != own}
 
 
-def wait_arguments(block: bool, timeout: float | None, answer: float) -> tuple[bool, float | None]:
+def wait_arguments(block: bool, timeout: Seconds | None, answer: float) -> tuple[bool, float | None]:
     """Return whether to wait for a job if there is none, and how many seconds the call may take (None: no limit).
 
     `block` and `timeout` have the same meaning as in `queue.Queue.get`. A non-blocking call still waits up to `answer`

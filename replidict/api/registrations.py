@@ -36,6 +36,7 @@ from replidict.errors import (
 from replidict.machine import commands as cmd
 from replidict.operations.arguments import ttl_of
 from replidict.operations.operations import PLAIN, Modifiers
+from replidict.options import Seconds
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import in_node_thread
 
@@ -202,7 +203,7 @@ class BaseRegistration(Unpicklable, Generic[V]):
 
     _instead = "call register() there"
 
-    def __init__(self, core: DictCore[Any, V], key: object, ttl: float) -> None:
+    def __init__(self, core: DictCore[Any, V], key: object, ttl: Seconds) -> None:
         self._copy, self._timeout, self._operations = core.copy, core.timeout, core.operations
         self._key, self._process = key, os.getpid()
         self._keeper = _Keeper(core, key, ttl_of(ttl))

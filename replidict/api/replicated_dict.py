@@ -25,7 +25,16 @@ from replidict.api.views import Items, Keys, Values, Versioned, contents, second
 from replidict.api.watch import ANY, Watch
 from replidict.api.write_options import fence_of, modifiers_of
 from replidict.copy.waiting import Arguments, Returned, ThreadWaiter, Waiter
-from replidict.errors import ReadTimeout, ReplidictError, TransactionConflict, brief, raise_copy
+from replidict.errors import (
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReadTimeout,
+    ReplidictError,
+    TransactionConflict,
+    brief,
+    raise_copy,
+)
 from replidict.machine.codec import DEFAULT_CODEC, Codec
 from replidict.machine.outcomes import Item
 from replidict.operations.arguments import (
@@ -50,7 +59,8 @@ from replidict.operations.arguments import (
 )
 from replidict.operations.keyspace import warn_of_pattern
 from replidict.operations.operations import ANY_REVISION, PLAIN
-from replidict.options import NO_NETWORK, Options
+from replidict.operations.value_codec import Typing
+from replidict.options import NO_NETWORK, Options, Seconds
 from replidict.protocol.copy_messages import NodeSettings
 from replidict.protocol.peer_messages import AddMember, RemoveMember
 from replidict.remote.connected_runner import ConnectedRunner
@@ -153,7 +163,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         voter_count: int | None = None,
         voter: bool = True,
         leader_priority: int = 1,
-        timeout: float = 10.0,
+        timeout: Seconds = 10.0,
         tls: TLS | None = None,
         secret: str | bytes | None = None,
         insecure: bool = False,
@@ -197,7 +207,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         cls,
         path: str | os.PathLike[str],
         *,
-        timeout: float = 10.0,
+        timeout: Seconds = 10.0,
         codec: Codec = DEFAULT_CODEC,
         options: Options = Options(),  # noqa: B008 -- frozen
     ) -> Self:
@@ -237,7 +247,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         cls,
         addresses: str | Strings,
         *,
-        timeout: float = 10.0,
+        timeout: Seconds = 10.0,
         tls: TLS | None = None,
         secret: str | bytes | None = None,
         insecure: bool = False,
@@ -305,14 +315,24 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             super().__setattr__(name, value)
 
     @overload
-    def sub(self, prefix: str, *, type: None = None) -> SubDict[V]: ...
+    def sub(
+        self, prefix: str, *, type: None = None, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> SubDict[V]: ...
     @overload
-    def sub(self, prefix: str, *, type: type[T]) -> SubDict[T]: ...
+    def sub(
+        self, prefix: str, *, type: type[T], exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> SubDict[T]: ...
     @overload
-    def sub(self, prefix: str, *, type: TypeForm[T]) -> SubDict[T]: ...
+    def sub(
+        self, prefix: str, *, type: TypeForm[T], exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> SubDict[T]: ...
     @overload
-    def sub(self, prefix: str, *, type: object) -> SubDict[Any]: ...
-    def sub(self, prefix: str, *, type: Any = None) -> SubDict[Any]:
+    def sub(
+        self, prefix: str, *, type: object, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> SubDict[Any]: ...
+    def sub(
+        self, prefix: str, *, type: Any = None, exact: bool | None = None, keep_unknown: bool | None = None
+    ) -> SubDict[Any]:
         """Return a dict that contains only the keys that begin with `prefix`.
 
         `d.sub("users/")["alice"]` is `d["users/alice"]`. The result has the same methods as this dict, but they take
@@ -326,12 +346,18 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             type: The type of the values: a dataclass, pydantic model, attrs class, `msgspec.Struct`, `NamedTuple`,
                 `TypedDict` or enum, or a container or union of them. Values are stored as plain data, and are validated
                 when they are written and read. By default, the type of this dict is inherited; `Any` means no type.
+            exact: What to do if a field would not be read back as it was written, for instance because a serializer
+                masks it. True stores the field's own value if that reads back, and otherwise raises `EncodingError`.
+                False stores what the class makes of it. By default, the setting of this dict is inherited; without
+                one, a write behaves as with False, and warns.
+            keep_unknown: What to do with stored fields that the class doesn't know, such as those of a newer version.
+                True keeps them, atomically. False drops them. The default is as for `exact`.
 
         Returns:
             A `SubDict`. It keeps this dict open, and need not be closed itself.
 
         Raises:
-            ValueError: `prefix` is not a str, or is empty.
+            ValueError: `prefix` is not a str or is empty, or another argument is invalid.
             TypeError: `type` is not supported.
 
         Example:
@@ -353,7 +379,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> points["home"], d["points/home"]
             (Point(x=1, y=2), {'x': 1, 'y': 2})
         """
-        return SubDict(self._core.sub(prefix, type))
+        return SubDict(self._core.sub(prefix, Typing(type, exact, keep_unknown)))
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -377,7 +403,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     @overload
     def get(
-        self, key: K, /, *, linearizable: bool = ..., max_staleness: float | None = ..., timeout: float | None = ...
+        self, key: K, /, *, linearizable: bool = ..., max_staleness: Seconds | None = ..., timeout: Seconds | None = ...
     ) -> V | None: ...
     @overload
     def get(
@@ -386,8 +412,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         default: V | D,
         *,
         linearizable: bool = ...,
-        max_staleness: float | None = ...,
-        timeout: float | None = ...,
+        max_staleness: Seconds | None = ...,
+        timeout: Seconds | None = ...,
     ) -> V | D: ...
     @override
     def get(
@@ -396,8 +422,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         default: Any = None,
         *,
         linearizable: bool = False,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> Any:
         """Read a value from this node's copy, by default without checking that the copy is current.
 
@@ -438,7 +464,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         except Exception:  # noqa: BLE001 -- `_decode` tries again, and names the key in its error
             return self._decode(key, item.value)
 
-    def versioned(self, key: K, *, linearizable: bool = False, timeout: float | None = None) -> Versioned[V] | None:
+    def versioned(self, key: K, *, linearizable: bool = False, timeout: Seconds | None = None) -> Versioned[V] | None:
         """Read a value, the revision at which it was written, and the time until the key expires, as one atomic read.
 
         Args:
@@ -468,7 +494,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         item, deadline = self._with_deadline(key)
         return None if item is None else versioned_of(self._decode(key, item.value), item, deadline, self._core.copy)
 
-    def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
+    def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
         if (wait := self._core.wait_before_read(linearizable, max_staleness, timeout)) is not None:
             self._core.run(wait)
 
@@ -621,10 +647,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         key: K,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store a value.
 
@@ -635,6 +662,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             ttl: Seconds from the start of the call until the key expires, or None for no expiry. The key may expire
                 slightly late, but never early.
             lease: The lease to attach the key to, or None. The key is deleted when the lease ends.
+            keep_ttl: Whether the key keeps its deadline and lease. By default, a write replaces them.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
@@ -659,18 +687,21 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             2
         """
         core, modifiers, seconds = self._core, PLAIN, self._core.timeout
-        if not (ttl is None and lease is None and fence is None and timeout is None):  # most calls skip this
-            modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core)), core.seconds(timeout)
+        if not (
+            ttl is None and lease is None and fence is None and timeout is None and keep_ttl is False
+        ):  # most calls skip this
+            modifiers, seconds = modifiers_of(ttl, lease, fence_of(fence, core), keep_ttl), core.seconds(timeout)
         waiter = ThreadWaiter(core.copy)
-        return waiter.run(waiter.write(core.operations.put(key, value, modifiers), seconds))  # type: ignore[return-value]
+        return waiter.run(core.operations.set(waiter, key, value, modifiers, seconds))  # type: ignore[no-any-return]
 
     def submit(
-        self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None, fence: Held | None = None
+        self, key: K, value: V, *, ttl: Seconds | None = None, lease: BaseLease | None = None, fence: Held | None = None
     ) -> Future[int]:
         """Store a value without waiting, so that one thread can have many writes in flight.
 
         The writes of one thread are applied in the order of its calls. `Future.cancel` has no effect. The futures'
         callbacks run one at a time in a thread of their own, so a slow callback delays the others and `close`.
+        In a view with `keep_unknown=True`, each write depends on the one before, so this method waits for the write.
 
         Args:
             key: The key, as for `set`.
@@ -694,6 +725,13 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             [1, 2, 3]
         """
         core = self._core
+        if core.codec.keeps_unknown:
+            future = Future[int]()
+            try:
+                future.set_result(self.set(key, value, ttl=ttl, lease=lease, fence=fence))
+            except (NotCommitted, OutcomeUnknown, LeaseLost) as error:
+                future.set_exception(error)
+            return future
         prepared = core.operations.put(key, value, modifiers_of(ttl, lease, fence_of(fence, core)))
         return core.runner.futures.submit(prepared.operation, prepared.size, core.timeout, core)
 
@@ -702,10 +740,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         key: K,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the key is absent.
 
@@ -737,17 +775,19 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         expected: V,
         value: V,
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the current value equals `expected`.
 
         Use this method to update a value that other callers may change at the same time: read the value, compute the
         new one, call this method, and retry if it returns False. Values are compared with `==`, but a value that
         contains NaN or a `ZoneInfo` equals only a value with the same encoding. If the key is absent, nothing is
-        stored; use `add` to store a new key.
+        stored; use `add` to store a new key. In a view with a type, fields that a default factory has filled in,
+        because the stored value lacks them, are ignored.
 
         Args:
             key: The key, as for `set`.
@@ -755,6 +795,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             value: The value to store, as for `set`.
             ttl: Seconds until the key expires, or None for no expiry.
             lease: The lease to attach the key to, or None.
+            keep_ttl: Whether the key keeps its deadline and lease. By default, a write replaces them.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
@@ -770,7 +811,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.compare_and_set("state", "new", "done"), d.compare_and_set("state", "new", "failed")
             (True, False)
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return self._core.run(
             self._core.operations.compare_and_set, key, expected, value, modifiers, self._core.seconds(timeout)
         )
@@ -781,10 +822,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         value: V,
         *,
         revision: int,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool:
         """Store a value only if the current value was written at `revision`.
 
@@ -796,6 +838,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             revision: The revision that the current value must have, as returned by `versioned`.
             ttl: Seconds until the key expires, or None for no expiry.
             lease: The lease to attach the key to, or None.
+            keep_ttl: Whether the key keeps its deadline and lease. By default, a write replaces them.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
@@ -814,7 +857,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> d.replace("config", {}, revision=revision)  # it has been written since
             False
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return self._core.run(
             self._core.operations.replace, key, value, revision, modifiers, self._core.seconds(timeout)
         )
@@ -825,10 +868,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         value: V,
         *,
         revision: int | None,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
+        keep_ttl: bool = False,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int | None:
         """Store a value only if the key is still at `revision`, and return the new revision.
 
@@ -841,6 +885,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             revision: The revision that the current value must have, or None if the key must be absent.
             ttl: Seconds until the key expires, or None for no expiry.
             lease: The lease to attach the key to, or None.
+            keep_ttl: Whether the key keeps its deadline and lease. By default, a write replaces them.
             fence: A lock that must still be held when the command is applied, or None.
             timeout: Seconds to wait for a majority, or None for the dict's timeout.
 
@@ -858,7 +903,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> print(d.set_if("owner", "node 2", revision=first))  # it has been written since
             None
         """
-        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
+        modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core), keep_ttl)
         return self._core.run(
             self._core.operations.set_if, key, value, revision, modifiers, self._core.seconds(timeout)
         )
@@ -869,8 +914,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         by: int | float | Decimal = 1,
         *,
         default: int | float | Decimal = 0,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int | float | Decimal:
         """Atomically increment the value of a key.
 
@@ -907,7 +952,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     # -- the methods of `dict` -------------------------------------------------------------------------------------
 
-    def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: float | None = None) -> bool:
+    def delete(self, key: K, *, revision: int = ANY_REVISION, timeout: Seconds | None = None) -> bool:
         """Remove a key without reading its value.
 
         Args:
@@ -934,11 +979,11 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return self._core.run(self._core.operations.delete, key, revision, self._core.seconds(timeout))
 
     @overload
-    def pop(self, key: K, /, *, timeout: float | None = ...) -> V: ...
+    def pop(self, key: K, /, *, timeout: Seconds | None = ...) -> V: ...
     @overload
-    def pop(self, key: K, /, default: V | D, *, timeout: float | None = ...) -> V | D: ...
+    def pop(self, key: K, /, default: V | D, *, timeout: Seconds | None = ...) -> V | D: ...
     @override
-    def pop(self, key: K, /, default: Any = ABSENT, *, timeout: float | None = None) -> Any:
+    def pop(self, key: K, /, default: Any = ABSENT, *, timeout: Seconds | None = None) -> Any:
         """Remove a key and return its value.
 
         Args:
@@ -967,7 +1012,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             return default
 
     @override
-    def popitem(self, *, timeout: float | None = None) -> tuple[K, V]:
+    def popitem(self, *, timeout: Seconds | None = None) -> tuple[K, V]:
         """Remove the most recently inserted pair.
 
         Args:
@@ -990,12 +1035,12 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     @overload
     def setdefault(
-        self: ReplicatedDict[K, D | None], key: K, default: None = None, *, timeout: float | None = ...
+        self: ReplicatedDict[K, D | None], key: K, default: None = None, *, timeout: Seconds | None = ...
     ) -> D | None: ...
     @overload
-    def setdefault(self, key: K, default: V, *, timeout: float | None = ...) -> V: ...
+    def setdefault(self, key: K, default: V, *, timeout: Seconds | None = ...) -> V: ...
     @override
-    def setdefault(self, key: K, default: Any = None, *, timeout: float | None = None) -> Any:
+    def setdefault(self, key: K, default: Any = None, *, timeout: Seconds | None = None) -> Any:
         """Store `default` if the key is absent.
 
         Args:
@@ -1018,7 +1063,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return self._core.run(self._core.operations.setdefault, key, default, self._core.seconds(timeout))
 
     @override
-    def clear(self, *, timeout: float | None = None) -> None:
+    def clear(self, *, timeout: Seconds | None = None) -> None:
         """Remove all keys, as one command.
 
         Args:
@@ -1070,10 +1115,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         self,
         pairs: Pairs[K, V],
         *,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         lease: BaseLease | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store many values as one command, with the options of `set`. A large command is split, as in `update`.
 
@@ -1098,7 +1143,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         modifiers = modifiers_of(ttl, lease, fence_of(fence, self._core))
         return self._core.run(self._core.operations.set_many, pairs, modifiers, self._core.seconds(timeout))
 
-    def delete_many(self, keys: Iterable[K], *, timeout: float | None = None) -> int:
+    def delete_many(self, keys: Iterable[K], *, timeout: Seconds | None = None) -> int:
         """Remove many keys as one command, without reading their values. A large command is split, as in `update`.
 
         Args:
@@ -1184,7 +1229,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     @contextmanager
     def transaction(
-        self, *, linearizable: bool = False, fence: Held | None = None, timeout: float | None = None
+        self, *, linearizable: bool = False, fence: Held | None = None, timeout: Seconds | None = None
     ) -> Iterator[Transaction[K, V]]:
         """Read and write several keys atomically. The writes are applied at the end of the block, as one command.
 
@@ -1237,7 +1282,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         *args: *Arguments,
         attempts: int | None = None,
         fence: Held | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Returned:
         """Run `function(t, *args)` as one transaction, and retry after conflicts with other writes.
 
@@ -1338,7 +1383,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             snapshot: Begin with the current state, as a `Change` of kind "snapshot". The changes after it follow
                 without a gap.
             resync: If this node no longer has the next change in memory, return a snapshot instead of raising
-                `HistoryLost`.
+                `HistoryLost`. The watch also gets past a value that can't be decoded, with a snapshot, once that value
+                has been repaired.
 
         Returns:
             A `Watch`: an iterator over `Change` objects, with the methods `next(timeout)` and `close()`. It is also a
@@ -1368,19 +1414,26 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         return Watch(self._core, key, prefix, after, snapshot, resync)
 
     @overload
-    def stream(self, prefix: str, *, type: None = None, keep: int | None = ...) -> Stream[V]: ...
+    def stream(
+        self, prefix: str, *, type: None = None, exact: bool | None = ..., keep: int | None = ...
+    ) -> Stream[V]: ...
     @overload
-    def stream(self, prefix: str, *, type: type[T], keep: int | None = ...) -> Stream[T]: ...
+    def stream(self, prefix: str, *, type: type[T], exact: bool | None = ..., keep: int | None = ...) -> Stream[T]: ...
     @overload
-    def stream(self, prefix: str, *, type: TypeForm[T], keep: int | None = ...) -> Stream[T]: ...
+    def stream(
+        self, prefix: str, *, type: TypeForm[T], exact: bool | None = ..., keep: int | None = ...
+    ) -> Stream[T]: ...
     @overload
-    def stream(self, prefix: str, *, type: object, keep: int | None = ...) -> Stream[Any]: ...
-    def stream(self, prefix: str, *, type: Any = None, keep: int | None = None) -> Stream[Any]:
+    def stream(self, prefix: str, *, type: object, exact: bool | None = ..., keep: int | None = ...) -> Stream[Any]: ...
+    def stream(
+        self, prefix: str, *, type: Any = None, exact: bool | None = None, keep: int | None = None
+    ) -> Stream[Any]:
         """Return the stream with this prefix: a numbered history of values that any node can follow.
 
         Args:
             prefix: The prefix of the entries' keys, such as "audit/".
             type: The type of the values, as for `sub`.
+            exact: What to do if a field would not be read back as it was written, as for `sub`.
             keep: How many entries to keep, or None for all. If there are more, each append removes the oldest ones.
 
         Returns:
@@ -1395,7 +1448,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> audit.append({"user": "alice", "did": "log in"})
             1
         """
-        return Stream(self._for_entries(prefix, type), prefix, keep)
+        return Stream(self._for_entries(prefix, Typing(type, exact)), prefix, keep)
 
     @overload
     def queue(
@@ -1403,9 +1456,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: None = None,
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[V]: ...
     @overload
     def queue(
@@ -1413,9 +1467,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: type[T],
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -1423,9 +1478,10 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: TypeForm[T],
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[T]: ...
     @overload
     def queue(
@@ -1433,24 +1489,27 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         prefix: str,
         *,
         type: object,
-        ttl: float = ...,
+        exact: bool | None = ...,
+        ttl: Seconds = ...,
         max_attempts: int | None = ...,
-        time_limit: float | None = ...,
+        time_limit: Seconds | None = ...,
     ) -> Queue[Any]: ...
     def queue(
         self,
         prefix: str,
         *,
         type: Any = None,
-        ttl: float = 10.0,
+        exact: bool | None = None,
+        ttl: Seconds = 10.0,
         max_attempts: int | None = None,
-        time_limit: float | None = None,
+        time_limit: Seconds | None = None,
     ) -> Queue[Any]:
         """Return a queue of jobs under a prefix, for workers on any node.
 
         Args:
             prefix: The prefix of the jobs' keys, such as "thumbnails/".
             type: The type of the values, as for `sub`.
+            exact: What to do if a field would not be read back as it was written, as for `sub`.
             ttl: Seconds after which a job is reassigned if its worker has died or can't reach a majority.
             max_attempts: After this many attempts, a job has failed. None means no limit.
             time_limit: Seconds after which a worker loses its job, even if it is alive. None means no limit. Like
@@ -1473,9 +1532,9 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             >>> len(jobs)
             0
         """
-        return Queue(self._for_entries(prefix, type), prefix, ttl, max_attempts, time_limit)
+        return Queue(self._for_entries(prefix, Typing(type, exact)), prefix, ttl, max_attempts, time_limit)
 
-    def queues(self, *, timeout: float | None = None) -> dict[str, JobCounts]:
+    def queues(self, *, timeout: Seconds | None = None) -> dict[str, JobCounts]:
         """Return the counts of all queues in this node's copy, sorted by prefix. A sub-dict has only its own queues.
 
         Args:
@@ -1493,14 +1552,14 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return all_counts(self._core, timeout)
 
-    def _for_entries(self, prefix: str, kind: Any) -> ReplicatedDict[Any, Any]:
+    def _for_entries(self, prefix: str, given: Typing) -> ReplicatedDict[Any, Any]:
         """Return the dict through which a queue or a stream converts its values."""
-        core: DictCore[Any, Any] = self._core.for_entries(prefix, kind)
+        core: DictCore[Any, Any] = self._core.for_entries(prefix, given)
         return self if core is self._core else SubDict(core)
 
     # -- keys that expire ---------------------------------------------------------------------------------------------
 
-    def expire(self, key: object, ttl: float | None, *, timeout: float | None = None) -> bool:
+    def expire(self, key: object, ttl: Seconds | None, *, timeout: Seconds | None = None) -> bool:
         """Set the time to live of a key, or make the key permanent. The key's value and revision do not change.
 
         Args:
@@ -1555,7 +1614,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         self._core.await_loaded()
         return self._core.keyspace.with_deadline(key)
 
-    def lease(self, ttl: float = 10.0) -> Lease:
+    def lease(self, ttl: Seconds = 10.0) -> Lease:
         """Request a lease. The node's own thread renews it until it is revoked or this process ends.
 
         Args:
@@ -1578,7 +1637,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return Lease(self._core, self._core.run(request_lease, ttl_of(ttl), self._core.timeout))
 
-    def register(self, key: K, value: V, *, ttl: float = 10.0) -> Registration[V]:
+    def register(self, key: K, value: V, *, ttl: Seconds = 10.0) -> Registration[V]:
         """Store a key that exists for as long as this process lives, for service discovery.
 
         The key is attached to a lease. If that is lost in an outage, the latest value is written again as soon as the
@@ -1611,7 +1670,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     # -- locks --------------------------------------------------------------------------------------------------------
 
-    def lock(self, name: str, *, ttl: float = 10.0, shared: bool = False, info: str = "") -> Lock:
+    def lock(self, name: str, *, ttl: Seconds = 10.0, shared: bool = False, info: str = "") -> Lock:
         """Create a lock that only one process of the cluster can hold at a time. This does not acquire the lock.
 
         Args:
@@ -1635,7 +1694,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return Lock(self._core, lock_spec(name, ttl, shared, info))
 
-    def semaphore(self, name: str, permits: int, *, ttl: float = 10.0, info: str = "") -> Semaphore:
+    def semaphore(self, name: str, permits: int, *, ttl: Seconds = 10.0, info: str = "") -> Semaphore:
         """Create a semaphore whose permits are shared by the whole cluster. This does not acquire a permit.
 
         Args:
@@ -1672,7 +1731,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return self._core.copy.lock_infos()
 
-    def break_lock(self, name: str, *, token: int, timeout: float | None = None) -> bool:
+    def break_lock(self, name: str, *, token: int, timeout: Seconds | None = None) -> bool:
         """Take a lock away from its holder. The holder's `held.lost` is set, and its writes with `fence=held` fail.
 
         Args:
@@ -1700,7 +1759,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
     # -- leaders ------------------------------------------------------------------------------------------------------
 
     def run_as_leader(
-        self, name: str, work: Callable[[Held], object], *, ttl: float = 10.0, info: str = ""
+        self, name: str, work: Callable[[Held], object], *, ttl: Seconds = 10.0, info: str = ""
     ) -> Leadership:
         """Run a function in a thread while this process is the leader. Only one process is the leader at a time.
 
@@ -1758,7 +1817,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
     # -- the node -----------------------------------------------------------------------------------------------------
 
-    def barrier(self, *, timeout: float | None = None) -> None:
+    def barrier(self, *, timeout: Seconds | None = None) -> None:
         """Wait until this node's copy includes every write that completed on any node before this call.
 
         The node asks the leader for a read index, as for a linearizable read (Raft thesis, 6.4).
@@ -1775,7 +1834,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         self._core.run(Waiter.read_barrier, self._core.seconds(timeout), True)
 
-    def wait_ready(self, timeout: float | None = None) -> bool:
+    def wait_ready(self, timeout: Seconds | None = None) -> bool:
         """Wait until there is a leader and this node's copy is up to date.
 
         Until then, plain reads return the data that the node had when it was last closed; on a new node, the dict is
@@ -1865,7 +1924,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         return self._runner.cluster.members()
 
-    def add_peer(self, address: str, *, voter: bool = True, timeout: float | None = None) -> None:
+    def add_peer(self, address: str, *, voter: bool = True, timeout: Seconds | None = None) -> None:
         """Add a member, or promote a learner to a voter (Raft thesis, 4.2.1). Works on any node.
 
         The call returns once the change is committed. The member is added as a learner and becomes a voter once its log
@@ -1888,7 +1947,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         self._runner.cluster.change(AddMember(member_of(address), voter), self._core.seconds(timeout))
 
-    def remove_peer(self, address: str, *, force: bool = False, timeout: float | None = None) -> None:
+    def remove_peer(self, address: str, *, force: bool = False, timeout: Seconds | None = None) -> None:
         """Remove a member, which may be this node (Raft thesis, 4.1). Works on any node.
 
         The call returns once the change is committed. If the leader is removed, it first transfers its leadership.
@@ -1922,7 +1981,7 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
         """
         self._runner.cluster.change(RemoveMember(member_of(address), force), self._core.seconds(timeout))
 
-    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> None:
+    def transfer_leadership(self, to: str | None = None, *, timeout: Seconds | None = None) -> None:
         """Transfer leadership to another voter (Raft thesis, 3.10). Works on any node.
 
         Args:

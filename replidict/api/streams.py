@@ -16,6 +16,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.queues import key_of
 from replidict.operations.arguments import number_of, text_of
 from replidict.operations.queues import adopting, destroy, entries_of, last_of
+from replidict.options import Seconds
 
 
 class Entry(NamedTuple, Generic[V]):
@@ -205,7 +206,7 @@ class BaseStream(Unpicklable, Generic[V]):
         found = entries_of(copy, self._prefix, number_of(after, "after", "the number of an entry, or 0"), limit)
         return [Entry(number, decode(key, item.value)) for number, key, item in found]
 
-    def _append(self, waiter: Waiter, value: V, timeout: float | None) -> Steps[int]:
+    def _append(self, waiter: Waiter, value: V, timeout: Seconds | None) -> Steps[int]:
         seconds, data = self._core.seconds(timeout), self._core.codec.encode(value)
         yield from adopting(waiter, self._prefix, False, seconds)
         append = Prepared(cmd.Append(self._prefix, data, self._keep), len(self._prefix) + len(data))
@@ -213,11 +214,11 @@ class BaseStream(Unpicklable, Generic[V]):
         assert isinstance(number, int)
         return number
 
-    def _append_with(self, t: Transaction[Any, Any], value: V, timeout: float | None) -> None:
+    def _append_with(self, t: Transaction[Any, Any], value: V, timeout: Seconds | None) -> None:
         state = state_of(t, self._core.copy, "append(value, t)", timeout)
         state.entries.append(cmd.Append(self._prefix, self._core.codec.encode(value), self._keep))
 
-    def _destroy(self, waiter: Waiter, timeout: float | None) -> Steps[None]:
+    def _destroy(self, waiter: Waiter, timeout: Seconds | None) -> Steps[None]:
         return destroy(waiter, self._prefix, False, self._core.seconds(timeout))
 
     def __repr__(self) -> str:
@@ -234,10 +235,10 @@ class Stream(BaseStream[V]):
     """
 
     @overload
-    def append(self, value: V, t: None = None, *, timeout: float | None = None) -> int: ...
+    def append(self, value: V, t: None = None, *, timeout: Seconds | None = None) -> int: ...
     @overload
     def append(self, value: V, t: Transaction[Any, Any]) -> None: ...
-    def append(self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: float | None = None) -> int | None:
+    def append(self, value: V, t: Transaction[Any, Any] | None = None, *, timeout: Seconds | None = None) -> int | None:
         """Append a value. If the stream then has more than `keep` entries, the oldest ones are removed.
 
         Args:
@@ -265,7 +266,7 @@ class Stream(BaseStream[V]):
         warn_if_in_body(self._core.copy, "append")
         return self._core.run(self._append, value, timeout)
 
-    def destroy(self, *, timeout: float | None = None) -> None:
+    def destroy(self, *, timeout: Seconds | None = None) -> None:
         """Remove all entries, and the stream's counter. Numbers then start at 1 again.
 
         A long stream is removed in several commands, so that other writes don't have to wait. If the call fails, some
@@ -347,7 +348,7 @@ class Following(BlockingIterator[Entry[V]], Generic[V]):
         self._copy.await_copy()
         self._reader = EntryReader(core, prefix, after, self._waiter.wake)
 
-    def next(self, timeout: float | None = None) -> Entry[V] | None:
+    def next(self, timeout: Seconds | None = None) -> Entry[V] | None:
         """Wait for the next entry.
 
         Args:

@@ -17,8 +17,6 @@ Rules:
 
 from __future__ import annotations
 
-import sys
-import warnings
 from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, Self
@@ -33,6 +31,7 @@ from replidict.copy.waiting import Steps, Waiter, on_write
 from replidict.errors import brief
 from replidict.machine import commands as cmd
 from replidict.machine.locks import EXCLUSIVE
+from replidict.operations.arguments import warn_caller
 from replidict.operations.read_set import Changed
 
 FIRST_PAUSE = 0.001
@@ -110,7 +109,11 @@ class Body:
             on_write.set(self._outer_notice)
         # A body that also uses the transaction may bypass it on purpose, for instance to provoke a conflict in a test.
         if self._bypassed and error is None and not (self._reads.has_read or self.state.has_writes):
-            _warn_of_bypass()
+            warn_caller(
+                "the body of this transaction wrote to the dict itself and never used the transaction, so each write "
+                "took effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use "
+                "t instead of d, and t.sub(...) instead of a sub-dict"
+            )
         # `GeneratorExit` does not come from the body: the unfinished context manager was garbage-collected.
         if error is not None and not isinstance(error, GeneratorExit):
             self.state.end()
@@ -118,20 +121,6 @@ class Body:
             return False
         self.error = error
         return True
-
-
-def _warn_of_bypass() -> None:
-    """Warn that a body has used the dict instead of its transaction. The warning points at the program's line."""
-    frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("replidict", "contextlib"):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(
-        "the body of this transaction wrote to the dict itself and never used the transaction, so each write took "
-        "effect at once and on its own. In the body of `with d.transaction() as t:` or of transact(), use t instead of "
-        "d, and t.sub(...) instead of a sub-dict",
-        UserWarning,
-        stacklevel=level,
-    )
 
 
 def _is_changed(error: BaseException) -> bool:

@@ -33,11 +33,12 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.operations.arguments import at_key, check_no_pairs, keys_of, pairs_of, ttl_of, warn_of_options
-from replidict.operations.keyspace import Keyspace
+from replidict.operations.keyspace import Keyspace, warn_of_key
 from replidict.operations.operations import PLAIN, Modifiers, added, fenced, increment_of, with_sums, write_if_unchanged
 from replidict.operations.queues import adopting
 from replidict.operations.read_set import ReadSet
-from replidict.operations.value_codec import ValueCodec
+from replidict.operations.value_codec import Typing, ValueCodec
+from replidict.options import Seconds
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -236,7 +237,7 @@ class TransactionState:
     def __init__(self, copy: DictCopy, keyspace: Keyspace, codec: ValueCodec) -> None:
         """Raises the error that stopped the node, if it has stopped."""
         self.copy, self.keyspace = copy, keyspace.whole
-        self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Any)
+        self.codec = codec if codec.converter is None else codec.for_view(self.keyspace, Typing(Any))
         self.reads, self.writes = ReadSet(self.keyspace), OwnWrites()
         self.jobs: list[cmd.FinishJob] = []
         """The jobs that the commit removes from their queues."""
@@ -328,16 +329,38 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         self._prefix = self._keyspace.prefix
 
     @overload
-    def sub(self, prefix: HasCore[T], *, type: None = None) -> Transaction[str, T]: ...
+    def sub(
+        self, prefix: HasCore[T], *, type: None = None, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> Transaction[str, T]: ...
     @overload
-    def sub(self, prefix: str, *, type: None = None) -> Transaction[str, V]: ...
+    def sub(
+        self, prefix: str, *, type: None = None, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> Transaction[str, V]: ...
     @overload
-    def sub(self, prefix: str | HasCore[Any], *, type: type[T]) -> Transaction[str, T]: ...
+    def sub(
+        self, prefix: str | HasCore[Any], *, type: type[T], exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> Transaction[str, T]: ...
     @overload
-    def sub(self, prefix: str | HasCore[Any], *, type: TypeForm[T]) -> Transaction[str, T]: ...
+    def sub(
+        self,
+        prefix: str | HasCore[Any],
+        *,
+        type: TypeForm[T],
+        exact: bool | None = ...,
+        keep_unknown: bool | None = ...,
+    ) -> Transaction[str, T]: ...
     @overload
-    def sub(self, prefix: str | HasCore[Any], *, type: object) -> Transaction[str, Any]: ...
-    def sub(self, prefix: str | HasCore[Any], *, type: Any = None) -> Transaction[str, Any]:
+    def sub(
+        self, prefix: str | HasCore[Any], *, type: object, exact: bool | None = ..., keep_unknown: bool | None = ...
+    ) -> Transaction[str, Any]: ...
+    def sub(
+        self,
+        prefix: str | HasCore[Any],
+        *,
+        type: Any = None,
+        exact: bool | None = None,
+        keep_unknown: bool | None = None,
+    ) -> Transaction[str, Any]:
         """Return a view of this transaction that contains only the keys with a prefix: see `ReplicatedDict.sub`.
 
         What is read and written through the view is part of this transaction.
@@ -346,6 +369,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             prefix: The prefix of the keys. Or a sub-dict, whose prefix and type are then used. It may be any sub-dict
                 of the same dict, even if the transaction began on another one.
             type: The type of the values, as for `ReplicatedDict.sub`.
+            exact: As for `ReplicatedDict.sub`.
+            keep_unknown: As for `ReplicatedDict.sub`. If it is True, a write also counts as a read of its key.
 
         Raises:
             ValueError: `prefix` is neither a sub-dict nor a str, or is empty.
@@ -368,7 +393,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             keyspace, codec = core.keyspace, core.codec
         else:
             keyspace, codec = self._keyspace.sub(prefix), self._codec  # type: ignore[arg-type]  # `sub` checks it
-        return Transaction(self._state, keyspace, codec.for_view(keyspace, type))
+        return Transaction(self._state, keyspace, codec.for_view(keyspace, Typing(type, exact, keep_unknown)))
 
     @property
     def revision(self) -> int:
@@ -387,7 +412,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             self._state.check_open()
         if self._prefix:
             if not isinstance(key, str):
-                hash(key)  # raises `TypeError`, as a dict does
+                warn_of_key(self._keyspace.warned, self._prefix, key)
                 return None
             key = self._keyspace.full_key(key)
         own = self._own.get(key)
@@ -529,7 +554,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
-    def set(self, key: K, value: V, *, ttl: float | None = None, lease: BaseLease | None = None) -> None:
+    def set(
+        self, key: K, value: V, *, ttl: Seconds | None = None, lease: BaseLease | None = None, keep_ttl: bool = False
+    ) -> None:
         """Store a value when the transaction is applied.
 
         Args:
@@ -537,17 +564,24 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             value: The value, as for `ReplicatedDict.set`.
             ttl: Seconds until the key expires, counted from when the transaction is applied, or None for no expiry.
             lease: The lease to attach the key to, or None.
+            keep_ttl: Whether the key keeps its deadline and lease. By default, a write replaces them.
 
         Raises:
             EncodingError: The key or value can't be stored without loss.
             ValueError: `ttl` is not a positive number, or `lease` is not a lease.
             ReplidictError: The transaction has ended.
         """
-        self._store(key, value, modifiers_of(ttl, lease))
+        self._store(key, value, modifiers_of(ttl, lease, keep_ttl=keep_ttl))
 
     def _store(self, key: K, value: V, modifiers: Modifiers) -> None:
         data, full_key = self._codec.encode(value, key), self._keyspace.full_key(key) if self._prefix else key
-        self._write(full_key, modifiers.expiring(cmd.Put(self._reads.encoded(full_key), data)), data)
+        encoded = self._reads.encoded(full_key)
+        if self._codec.keeps_unknown:
+            data = self._codec.over(self._value_of(key), data, key)
+        elif self._codec.warns_of_unknown:  # a warning must not cause a conflict, so this is not recorded as a read
+            own = self._own.get(full_key)
+            self._codec.over(self._keyspace.peek(key) if own is None else own.value, data, key)
+        self._write(full_key, modifiers.storing(encoded, data), data)
 
     def _write(self, full_key: Hashable, operation: Store, data: bytes) -> None:
         if self._state.over:
@@ -652,7 +686,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         warn_of_options(values)
         self.set_many(chain[Any](pairs_of(other), values.items()))
 
-    def set_many(self, pairs: Pairs[K, V], *, ttl: float | None = None, lease: BaseLease | None = None) -> None:
+    def set_many(self, pairs: Pairs[K, V], *, ttl: Seconds | None = None, lease: BaseLease | None = None) -> None:
         """Store many values with the options of `set`: see `ReplicatedDict.set_many`.
 
         Args:
@@ -690,6 +724,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             ReplidictError: The transaction has ended.
         """
         listed, removed = keys_of(keys), 0
+        if self._prefix:  # as in `Operations.delete_many`
+            check_no_pairs(listed, self._value_of, self._codec.encode)
         for key in listed:
             if key in self:
                 del self[key]
@@ -709,7 +745,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             del self[key]
         self._state.cleared = True
 
-    def increment(self, key: K, by: Any = 1, *, default: Any = 0, ttl: float | None = None) -> Any:
+    def increment(self, key: K, by: Any = 1, *, default: Any = 0, ttl: Seconds | None = None) -> Any:
         """Increment the value of a key, and return the new value: see `ReplicatedDict.increment`.
 
         Args:
@@ -737,7 +773,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
         return total if self._codec.converter is None else self[key]
 
 
-def state_of(t: object, copy: DictCopy, call: str, timeout: float | None = None) -> TransactionState:
+def state_of(t: object, copy: DictCopy, call: str, timeout: Seconds | None = None) -> TransactionState:
     """Check the transaction that was passed to a job, queue or stream of this node, and return its state. `call` shows
     how the method is called."""
     if not isinstance(t, Transaction):

@@ -12,11 +12,20 @@ from replidict.api.core import DictCore, K, Unpicklable, V
 from replidict.copy.reads import confirm
 from replidict.copy.waiting import Steps, ThreadWaiter, Waiter
 from replidict.copy.watch_history import Cursor, Found, Interest, from_elsewhere
-from replidict.errors import ClosedError, HistoryLost, ReplidictError, brief, raise_copy, waits_for_itself
+from replidict.errors import (
+    ClosedError,
+    DecodingError,
+    HistoryLost,
+    ReplidictError,
+    brief,
+    raise_copy,
+    waits_for_itself,
+)
 from replidict.machine.equality import canonical_key
 from replidict.machine.outcomes import Item, KeyChange
 from replidict.operations.arguments import number_of, seconds_of
 from replidict.operations.keyspace import Keyspace
+from replidict.options import Seconds
 from replidict.runtime.threads import Call, in_node_thread
 
 # -- watched changes --------------------------------------------------------------------------------------------------
@@ -214,7 +223,13 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             return self._snapshot(*self._state)
         if found is None:
             return None
-        change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, found.changes)))
+        try:
+            change: Change[K, V] = Change(found.revision, "changes", tuple(map(self._event, found.changes)))
+        except DecodingError:
+            if not self._resync:
+                raise
+            self.wants_state = True  # the value may have been repaired since; if not, the snapshot raises the error
+            return None
         self.cursor.passed(found)
         return change
 
@@ -261,12 +276,19 @@ class ChangeReader(Reader[Change[K, V]], Generic[K, V]):
             change.revision,
         )
 
-    def _snapshot(self, revision: int, items: _State) -> Change[K, V]:
+    def _snapshot(self, revision: int, items: _State) -> Change[K, V] | None:
         events = []
         for where, item in items:
             if self._interest.covers(where):
                 key = self._keyspace.decode(item.key)
-                events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
+                try:
+                    events.append(Event("set", key, self._decode(key, item.value), None, item.revision))
+                except DecodingError:
+                    if self._resync:
+                        self._state, self.wants_state = None, True
+                        if self._keyspace.peek(key) != item.value:
+                            return None
+                    raise
         change: Change[K, V] = Change(revision, "snapshot", tuple(events))
         self._state = self._read_up_to = None
         return change
@@ -281,6 +303,7 @@ def _interest_in(keyspace: Keyspace, key: Any, prefix: str | None) -> tuple[Inte
         return Interest(prefix=prefix), "all keys" if prefix is None else f"keys that begin with {brief(prefix)}"
     if prefix is not None:
         raise ValueError("watch() takes a key or prefix=, not both")
+    keyspace.full_key(key)  # raises if a sub-dict can't have this key
     encoded = keyspace.encode_lookup(key) or keyspace.encode(key)  # `encode` raises why the key can't be stored
     return Interest(key=frozenset((canonical_key(encoded),))), f"the key {brief(key)}"
 
@@ -309,7 +332,7 @@ class BaseIterator(Unpicklable, Generic[Given]):
         self._core: object = core
         """Keeps the dict open until `close` is called."""
 
-    def _read(self, timeout: float | None) -> Steps[Given | None]:
+    def _read(self, timeout: Seconds | None) -> Steps[Given | None]:
         """Wait up to `timeout` seconds for something to read. Returns None after a timeout."""
         clock = self._copy.clock
         deadline = None if timeout is None else clock() + seconds_of(timeout, "timeout")
@@ -332,7 +355,7 @@ class BlockingIterator(BaseIterator[Given]):
 
     _waiter: ThreadWaiter
 
-    def _next(self, timeout: float | None) -> Given | None:
+    def _next(self, timeout: Seconds | None) -> Given | None:
         return self._waiter.run(self._read(timeout))
 
     def __iter__(self) -> Self:
@@ -422,7 +445,7 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
             self._reader.cursor.close()
             raise
 
-    def next(self, timeout: float | None = None) -> Change[K, V] | None:
+    def next(self, timeout: Seconds | None = None) -> Change[K, V] | None:
         """Wait for the next change.
 
         Args:
@@ -436,7 +459,8 @@ class Watch(BaseWatch[K, V], BlockingIterator[Change[K, V]]):
             HistoryLost: This node no longer has the next change in memory. Not raised with `resync=True`.
             ClosedError: The watch or the dict is closed.
             StorageError: The node has stopped.
-            DecodingError: This machine can't decode a value; the next call tries the same change again.
+            DecodingError: This machine can't decode a value; the next call tries the same change again. With
+                `resync=True`, it returns a snapshot instead, once the value has been repaired.
             ValueError: `timeout` is not a valid number of seconds.
         """
         return self._next(timeout)

@@ -1,4 +1,4 @@
-"""Validates the options that writes accept: `ttl`, `lease` and `fence`."""
+"""Validates the options that writes accept: `ttl`, `lease`, `fence` and `keep_ttl`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,20 @@ from replidict.copy.leases import milliseconds
 from replidict.errors import brief
 from replidict.operations.arguments import ttl_of
 from replidict.operations.operations import PLAIN, Modifiers
+from replidict.options import Seconds
 
 
-def modifiers_of(ttl: float | None, lease: BaseLease | None, fence: tuple[str, int] | None = None) -> Modifiers:
+def modifiers_of(
+    ttl: Seconds | None, lease: BaseLease | None, fence: tuple[str, int] | None = None, keep_ttl: bool = False
+) -> Modifiers:
     """Return the options of a write as `Modifiers`. `fence` is the result of `fence_of`. Raises `ValueError` if `ttl`
-    or `lease` is invalid."""
+    or `lease` is invalid, or is given together with `keep_ttl`."""
+    if keep_ttl is not False:
+        if keep_ttl is not True:
+            raise ValueError(f"keep_ttl={brief(keep_ttl)}: must be True or False")
+        if ttl is not None or lease is not None:
+            raise ValueError("keep_ttl=True keeps the key's deadline and lease: leave out ttl= and lease=")
+        return Modifiers(fence=fence, keep_ttl=True)
     if ttl is None and lease is None and fence is None:
         return PLAIN
     if lease is not None and not isinstance(lease, BaseLease):

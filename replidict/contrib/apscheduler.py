@@ -29,6 +29,7 @@ import pickle as pickles
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from typing import Any, TypeAlias
 
 from apscheduler.events import EVENT_SCHEDULER_PAUSED, EVENT_SCHEDULER_RESUMED, EVENT_SCHEDULER_STARTED
@@ -118,7 +119,7 @@ class ReplidictJobStore(BaseJobStore):
         prefix: str = "apscheduler/",
         pickle: bool = False,
         leader: str | None = None,
-        ttl: float = 10.0,
+        ttl: float | timedelta = 10.0,
         **arguments: Any,
     ) -> None:
         super().__init__()

@@ -14,6 +14,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from inspect import signature
 from typing import Any
@@ -100,7 +101,8 @@ def opened(arguments: Mapping[str, Any]) -> ReplicatedDict[str, Any]:
     if (found := _usable(path)) is None:
         # Without a limit, each thread would wait for the failed attempts to connect of all threads before it.
         lock = _opening
-        if not lock.acquire(timeout=arguments["timeout"] if "connect" in arguments else -1):
+        timeout = arguments["timeout"] if "connect" in arguments else -1
+        if not lock.acquire(timeout=timeout.total_seconds() if isinstance(timeout, timedelta) else timeout):
             raise ReadTimeout(f"this process has not connected to {path} yet: check that the nodes are reachable")
         try:
             if (found := _usable(path)) is None:

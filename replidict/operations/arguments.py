@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,7 +18,7 @@ from typing import Any
 from replidict.errors import EncodingError, SecurityError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, encode_all, encode_key, without_label
 from replidict.machine.equality import find_key
-from replidict.options import NO_NETWORK, VOTER_COUNT, Options
+from replidict.options import NO_NETWORK, VOTER_COUNT, Options, Seconds, as_seconds
 from replidict.protocol.discovery_messages import ADDRESSES_MAX
 from replidict.security import (
     TLS,
@@ -203,8 +204,9 @@ def member_to_join(
     return member
 
 
-def seconds_of(value: float, name: str) -> float:
+def seconds_of(value: Seconds, name: str) -> float:
     """Check a timeout in seconds, and return it. Raises `ValueError` if it is invalid."""
+    value = as_seconds(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= threading.TIMEOUT_MAX:
         raise ValueError(f"{name}={brief(value)}: must be a number of seconds from 0 to {threading.TIMEOUT_MAX:.0f}")
     return value
@@ -327,6 +329,27 @@ def in_commands(
     yield encoded[start:], size
 
 
+def warn_caller(text: str) -> None:
+    """Issue a `UserWarning` that points at the program's line, however deep the call is."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_PROGRAM:
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, UserWarning, stacklevel=level)
+
+
+_NOT_THE_PROGRAM = ("replidict", "contextlib", "collections")
+
+
+class Warned(set[object]):
+    """The subjects that a dict and its views have warned of."""
+
+    def once(self, subject: object, text: str) -> None:
+        """Warn, unless that has been done for this subject. If warnings are errors, every call raises."""
+        if subject not in self:
+            warn_caller(text)
+            self.add(subject)
+
+
 def warn_of_options(named: Mapping[str, Any]) -> None:
     """Warn a caller of `update` whose keyword arguments look like options of `set`."""
     options = [name for name in ("ttl", "lease", "fence", "timeout") if name in named]
@@ -351,6 +374,7 @@ def pairs_of(other: Any) -> Iterable[tuple[Any, Any]]:
 
 def ttl_of(value: Any) -> float:
     """Check a time to live in seconds, and return it. Raises `ValueError` if it is invalid."""
+    value = as_seconds(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < inf:
         raise ValueError(f"ttl={brief(value)}: must be a positive number of seconds")
     return float(min(value, TTL_MAX))

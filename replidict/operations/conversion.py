@@ -1,38 +1,43 @@
 """`Converter`: converts the values of a `type=` to plain data and back, with msgspec or pydantic.
 
-Rules:
-
-1. pydantic converts a type that uses pydantic, so that its validators run. msgspec converts any other type. If that
-   library refuses the type, the other one is tried. pydantic is not imported before it is needed.
-2. Before a value is stored, it is read back. It is refused if that fails, or if a part comes back as another class.
+pydantic converts a type that uses pydantic, so that its validators run. msgspec converts any other type. If that
+library refuses the type, the other one is tried. If both do, as for a path in a `msgspec.Struct`, msgspec hands the
+classes that it doesn't know to pydantic. pydantic is not imported before it is needed.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator, Iterable, Iterator
+import sys
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from copy import deepcopy
+from enum import Enum
 from functools import lru_cache, partial
 from itertools import combinations
 from pathlib import PurePath
 from traceback import format_exception_only
 from types import UnionType
-from typing import Any, Final, Literal, Union, get_args, get_origin
+from typing import Any, Final, Literal, TypeVar, Union, get_args, get_origin
+from zoneinfo import ZoneInfo
 
 import msgspec
 from msgspec import inspect as schema
 from typing_extensions import get_type_hints, is_typeddict
 
 from replidict.operations.named_tuples import is_ambiguous, with_lists, with_names
+from replidict.operations.other_versions import dicts_in, drop_aliases
 from replidict.operations.plain_data import (
     Mismatch,
+    aliases_of,
     at,
-    check_classes,
     field_names,
     fields_of,
     is_model,
     plain,
     plain_fields,
 )
+
+Converted = TypeVar("Converted")
 
 ERRORS_SHOWN: Final = 3
 """The maximum number of pydantic's errors in one message."""
@@ -59,7 +64,8 @@ class Converter:
             hint = "; define that class at module level" if isinstance(error, NameError) else ""
             raise TypeError(f"type={self.name} is not supported: {error}{hint}") from error
         reasons = []
-        for library in (_Pydantic, _Msgspec) if any(map(_uses_pydantic, parts)) else (_Msgspec, _Pydantic):
+        libraries = (_Pydantic, _Msgspec) if any(map(_uses_pydantic, parts)) else (_Msgspec, _Pydantic)
+        for library in (*libraries, partial(_Msgspec, other_classes=True)):
             try:
                 self._library: _Msgspec | _Pydantic = library(annotation)
                 return
@@ -69,23 +75,24 @@ class Converter:
 
     def dump(self, value: Any) -> Any:
         """Return the plain data for a value, without validating it."""
-        return _guarded(self._library.dump, value)
+        return guarded(self._library.dump, value)
 
     def load(self, data: Any) -> Any:
         """Validate plain data, and return its value."""
-        return _guarded(self._library.load, data)
+        return guarded(self._library.load, data)
 
-    def check(self, value: Any, data: Any) -> None:
-        """Check that a value comes back from its plain data (rule 2)."""
-        _guarded(partial(check_classes, value), self.load(data))
+    def dump_own(self, value: Any) -> Any:
+        """Like `dump`, but for any part of a value, and with every field as it is: no serializer is used."""
+        return guarded(plain, value, _dump_own)
 
 
 _cached_converter: Final = lru_cache(maxsize=256, typed=True)(Converter)
 
 
-def _guarded(convert: Callable[[Any], Any], value: Any) -> Any:
+def guarded(convert: Callable[..., Converted], *values: Any) -> Converted:
+    """Call a function that may run the program's code, and turn its errors into `Mismatch`."""
     try:
-        return convert(value)
+        return convert(*values)
     except (Mismatch, MemoryError):
         raise
     except RecursionError:
@@ -174,42 +181,50 @@ def _distinguishing(kind: Any) -> dict[str, Any] | None:
 class _Msgspec:
     """Converts with msgspec, which hands pydantic's models to pydantic."""
 
-    def __init__(self, annotation: Any) -> None:
-        """Raises `TypeError` if msgspec can't convert the type, or would skip one of its constraints."""
+    def __init__(self, annotation: Any, *, other_classes: bool = False) -> None:
+        """With `other_classes`, paths are converted, too, and pydantic gets all classes that msgspec doesn't know.
+
+        Raises `TypeError` if msgspec can't convert the type, or would skip one of its constraints.
+        """
+        self._hook = _dump_object if other_classes else _dump_model
         self._annotation, self._schema = annotation, schema.type_info(annotation)
-        self._has_named_tuples = False
-        for copy in _nodes_of(self._schema, {}):
-            if isinstance(copy, schema.CustomType) and is_model(copy.cls):
-                _pydantic_for(copy.cls)
-            elif isinstance(copy, schema.CustomType) and copy.cls is not object:
-                raise TypeError(f"msgspec can't convert {_short_name(getattr(copy.cls, '__name__', copy.cls))}")
-            elif isinstance(copy, schema.DataclassType) and is_model(copy.cls):
-                raise TypeError(f"msgspec would skip the validators of {copy.cls.__name__}")
-            elif isinstance(copy, schema.UnionType) and is_ambiguous(copy):
+        self._has_named_tuples, handed_over = False, []
+        for node in _nodes_of(self._schema, {}):
+            if isinstance(node, schema.CustomType) and is_model(node.cls):
+                _pydantic_for(node.cls)
+            elif isinstance(node, schema.CustomType) and other_classes:
+                handed_over.append(node.cls)
+                if not _is_path(node.cls):
+                    _pydantic_for(node.cls)
+            elif isinstance(node, schema.CustomType) and node.cls is not object:
+                raise TypeError(f"msgspec can't convert {_short_name(getattr(node.cls, '__name__', node.cls))}")
+            elif isinstance(node, schema.DataclassType) and is_model(node.cls):
+                raise TypeError(f"msgspec would skip the validators of {node.cls.__name__}")
+            elif isinstance(node, schema.UnionType) and is_ambiguous(node):
                 raise TypeError("msgspec can't tell a NamedTuple from the other members of a union")
-            self._has_named_tuples |= isinstance(copy, schema.NamedTupleType)
-        if any(map(_uses_pydantic, _parts_of(annotation, within_models=False))):
+            self._has_named_tuples |= isinstance(node, schema.NamedTupleType)
+        if any(_uses_pydantic(part) and part not in handed_over for part in _parts_of(annotation, within_models=False)):
             raise TypeError("msgspec would skip pydantic's constraints")
 
     def dump(self, value: Any) -> Any:
-        return plain(value, _dump_model)
+        return plain(value, self._hook)
 
     def load(self, data: Any) -> Any:
         names: dict[str, str] = {}
         if self._has_named_tuples:
             data = with_lists(data, self._schema, names)
         try:
-            return msgspec.convert(data, self._annotation, str_keys=True, dec_hook=_load_model)
+            return msgspec.convert(data, self._annotation, str_keys=True, dec_hook=_load_object)
         except msgspec.ValidationError as error:
             raise Mismatch(with_names(str(error), names)) from error
 
 
-def _nodes_of(copy: Any, seen: dict[int, Any]) -> Iterator[Any]:
+def _nodes_of(node: Any, seen: dict[int, Any]) -> Iterator[Any]:
     """Yield each node of a schema from `msgspec.inspect` once."""
-    if isinstance(copy, schema.Type | schema.Field | tuple) and id(copy) not in seen:
-        seen[id(copy)] = copy
-        yield copy
-        for child in copy if isinstance(copy, tuple) else msgspec.structs.astuple(copy):
+    if isinstance(node, schema.Type | schema.Field | tuple) and id(node) not in seen:
+        seen[id(node)] = node
+        yield node
+        for child in node if isinstance(node, tuple) else msgspec.structs.astuple(node):
             yield from _nodes_of(child, seen)
 
 
@@ -218,7 +233,13 @@ def _dump_model(value: Any) -> Any:
     return _pydantic_for(type(value)).dump(value) if is_model(type(value)) else value
 
 
-def _load_model(kind: type, data: Any) -> Any:
+def _is_path(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, PurePath)
+
+
+def _load_object(kind: type, data: Any) -> Any:
+    if _is_path(kind):
+        return kind(data)
     try:
         return data if kind is object else _pydantic_for(kind).load(data)
     except Mismatch as error:
@@ -249,6 +270,11 @@ class _Pydantic:
             raise TypeError(f"pydantic: {re.split(r'[.] ', error.message)[0]}") from error
         self._invalid = pydantic.ValidationError
         self._by_alias = not any(map(_has_confusable_alias, parts))
+        self._aliases: dict[str, list[str]] = {}  # the names of the fields that have each alias
+        for name, alias in (pair for part in parts if is_model(part) for pair in aliases_of(part)):
+            self._aliases.setdefault(alias, []).append(name)
+        literals = [each for part in parts if get_origin(part) is Literal for each in get_args(part)]
+        self._members = [each for each in literals if isinstance(each, Enum)]
 
     def dump(self, value: Any) -> Any:
         try:
@@ -262,13 +288,44 @@ class _Pydantic:
         return plain(dumped, _dump_object, value)
 
     def load(self, data: Any) -> Any:
+        if not self._aliases or not any(self._shadowed(record) for record in dicts_in(data)):
+            return self._validate(data, self._by_alias)
+        # pydantic prefers an alias to the field's own name. Only a value shows which dicts belong to which class.
         try:
-            # A strict model would refuse plain data, such as the value of an enum.
-            return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=self._by_alias)
-        except self._invalid as error:
-            texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
-            more = error.error_count() - len(texts)
-            raise Mismatch("; ".join(texts) + (f"; and {more} more" if more else "")) from error
+            value = self._validate(data, self._by_alias)
+        except Mismatch:
+            value = self._validate(data, by_alias=False)
+        drop_aliases(value, data := deepcopy(data))
+        return self._validate(data, self._by_alias)
+
+    def _shadowed(self, record: dict[Any, Any]) -> bool:
+        """Whether a dict has both the name and an alias of a field."""
+        return not self._aliases.keys().isdisjoint(record) and any(
+            name in record for key in record for name in self._aliases.get(key, ())
+        )
+
+    def _validate(self, data: Any, by_alias: bool) -> Any:
+        while True:
+            try:
+                # A strict model would refuse plain data, such as the value of an enum.
+                return self._adapter.validate_python(data, strict=False, by_name=True, by_alias=by_alias)
+            except self._invalid as error:
+                before, data = data, self._with_members(data, error.errors())
+                if data is before:
+                    texts = [each["msg"] + at(_path_of(each["loc"])) for each in error.errors()[:ERRORS_SHOWN]]
+                    more = error.error_count() - len(texts)
+                    raise Mismatch("; ".join(texts) + (f"; and {more} more" if more else "")) from error
+
+    def _with_members(self, data: Any, errors: list[Any]) -> Any:
+        """Put back the members of enums that a `Literal` names, because pydantic does not accept their values there."""
+        for error in errors if self._members else ():
+            location = error["loc"]
+            if error["type"] == "union_tag_invalid":
+                location = (*location, error["ctx"]["discriminator"].partition(" | ")[0].strip("'"))
+            elif error["type"] != "literal_error":
+                continue
+            data = _with_member(data, location, [each for each in self._members if repr(each) in error["msg"]])
+        return data
 
 
 _pydantic_for: Final[Callable[[type], _Pydantic]] = lru_cache(maxsize=256)(_Pydantic)
@@ -276,18 +333,43 @@ _pydantic_for: Final[Callable[[type], _Pydantic]] = lru_cache(maxsize=256)(_Pyda
 
 def _dump_object(value: Any) -> Any:
     """Like `_dump_model`, but also converts the other classes that pydantic knows, such as URLs and paths."""
-    from pydantic_core import PydanticSerializationError, to_jsonable_python
-
     if is_model(type(value)):
         return _dump_model(value)
     if hasattr(value, "get_secret_value"):  # pydantic would return asterisks
         return plain(value.get_secret_value(), _dump_object)
     if isinstance(value, PurePath):
         return str(value)
+    if isinstance(value, ZoneInfo):
+        return value.key or value
+    if isinstance(value, Iterator) or "pydantic_core" not in sys.modules:
+        return value
+    from pydantic_core import PydanticSerializationError, to_jsonable_python
+
     try:
-        return value if isinstance(value, Iterator) else to_jsonable_python(value)
+        return to_jsonable_python(value)
     except PydanticSerializationError:
         return value
+
+
+def _dump_own(value: Any) -> Any:
+    fields = fields_of(value)
+    return _dump_object(value) if fields is None else plain_fields(value, fields, _dump_own)
+
+
+def _with_member(data: Any, location: Sequence[int | str], members: list[Enum]) -> Any:
+    """Return the data with one of these enum members in place of its value, which is at the `location` of a pydantic
+    error. For a union with a discriminator, that is the location of the record. Returns `data` if nothing matches."""
+    if not location:
+        return next((each for each in members if type(each.value) is type(data) and each.value == data), data)
+    step, *rest = location
+    is_index = isinstance(data, list | tuple) and isinstance(step, int) and step < len(data)
+    if not (is_index or (isinstance(data, dict) and step in data)):
+        return _with_member(data, rest, members)  # the step names the member of a union
+    if (part := _with_member(data[step], rest, members)) is data[step]:
+        return data
+    copied = list(data) if is_index else dict(data)
+    copied[step] = part  # type: ignore[index]  # the step of a list is an int
+    return copied
 
 
 def _has_confusable_alias(part: Any) -> bool:

@@ -17,28 +17,29 @@ from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
 from replidict.machine.transactions import conflicts
-from replidict.operations.arguments import encoded_key, found_key
+from replidict.operations.arguments import Warned, encoded_key, found_key
 from replidict.options import Options
 
 
 class Keyspace:
     """All keys of a copy or, with a prefix, only the str keys that begin with it."""
 
-    def __init__(self, copy: DictCopy, options: Options, prefix: str = "") -> None:
+    def __init__(self, copy: DictCopy, options: Options, prefix: str = "", warned: Warned | None = None) -> None:
         self._copy, self.machine, self.options, self.prefix = copy, copy.machine, options, prefix
-        self.map = SubMap(copy.machine, prefix) if prefix else copy.machine
+        self.warned = Warned() if warned is None else warned
+        self.map = SubMap(copy.machine, prefix, self.warned) if prefix else copy.machine
         """The items, by the caller's keys."""
 
     def sub(self, prefix: str) -> Keyspace:
         """Return the part of this keyspace whose keys begin with `prefix`. Raises `ValueError` if it is invalid."""
         if not isinstance(prefix, str) or not prefix:
             raise ValueError(f"prefix={brief(prefix)}: must be the text with which the keys begin, such as 'users/'")
-        return Keyspace(self._copy, self.options, self.full_prefix(prefix))
+        return Keyspace(self._copy, self.options, self.full_prefix(prefix), self.warned)
 
     @property
     def whole(self) -> Keyspace:
         """The keyspace of the whole dict."""
-        return Keyspace(self._copy, self.options) if self.prefix else self
+        return Keyspace(self._copy, self.options, "", self.warned) if self.prefix else self
 
     def full_prefix(self, prefix: str) -> str:
         """Convert a prefix of the caller's keys to a prefix of full keys."""
@@ -79,7 +80,13 @@ class Keyspace:
         if isinstance(key, str):
             return found_key(self.prefix + key, self.options)
         found_key(key, self.options)  # raises the same errors as for the whole dict
+        warn_of_key(self.warned, self.prefix, key)
         return None
+
+    def peek(self, key: Hashable) -> bytes | None:
+        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable."""
+        item = self.map.find(key) if self._copy.is_readable else None
+        return None if item is None else item.value
 
     def decode(self, encoded: bytes) -> Any:
         """Decode a full key of this keyspace, and return it without the prefix."""
@@ -132,8 +139,8 @@ class SubMap:
     """A view of the str keys that begin with a prefix, with the prefix removed. It has the part of `KeyMap`'s interface
     that readers need."""
 
-    def __init__(self, machine: StateMachine, prefix: str) -> None:
-        self._machine, self._prefix = machine, prefix
+    def __init__(self, machine: StateMachine, prefix: str, warned: Warned) -> None:
+        self._machine, self._prefix, self._warned = machine, prefix, warned
 
     @property
     def readable(self) -> Self:
@@ -142,8 +149,10 @@ class SubMap:
 
     def find(self, key: Hashable) -> Item | None:
         """Return the item under a key."""
-        hash(key)  # raises `TypeError`, as a dict does
-        return self._machine.find(self._prefix + key) if isinstance(key, str) else None
+        if isinstance(key, str):
+            return self._machine.find(self._prefix + key)
+        warn_of_key(self._warned, self._prefix, key)
+        return None
 
     get = find
 
@@ -165,6 +174,17 @@ class SubMap:
         return count_keys(self._machine, self._prefix)
 
 
+def warn_of_key(warned: Warned, prefix: str, key: object) -> None:
+    """Warn a caller who looks up a key that is not a str in a sub-dict. If the key is not even hashable, raise
+    `TypeError`, as a dict does."""
+    hash(key)
+    warned.once(
+        ("key", prefix, type(key)),
+        f"all keys under {brief(prefix)} are str, so the {type(key).__name__} {brief(key)} is never found: convert it, "
+        "for instance with str(key)",
+    )
+
+
 def in_insertion_order(pairs: Iterable[tuple[str, Item]]) -> dict[Hashable, Item]:
     """Return the pairs as a dict, in insertion order."""
     return dict(sorted(pairs, key=lambda pair: pair[1].position))
@@ -176,7 +196,7 @@ def warn_of_pattern(keyspace: Keyspace, key: object, prefix: object) -> None:
     if isinstance(key, str) and key.endswith(("*", "/")) and keyspace.map.find(key) is None:
         text = f"watch({brief(key)}) watches only that key: for all keys with this prefix, write watch(prefix="
         warnings.warn(f"{text}{brief(key.rstrip('*'))})", UserWarning, stacklevel=3)
-    elif key is None and keyspace.map.find(None) is None:
+    elif key is None and not keyspace.prefix and keyspace.map.find(None) is None:
         warnings.warn("watch(None) watches the key None: for all keys write watch()", UserWarning, stacklevel=3)
     elif isinstance(prefix, str) and prefix.endswith("*") and not _begins_a_key(keyspace, prefix):
         text = f"the prefix {brief(prefix)} is not a pattern, and no key begins with it: write"

@@ -12,12 +12,12 @@ from replidict.operations.plain_data import Mismatch, at
 _RECORDS: Final = (schema.NamedTupleType, schema.DataclassType, schema.StructType, schema.TypedDictType)
 
 
-def _bare(copy: schema.Type) -> schema.Type:
-    return _bare(copy.type) if isinstance(copy, schema.Metadata) else copy
+def _bare(node: schema.Type) -> schema.Type:
+    return _bare(node.type) if isinstance(node, schema.Metadata) else node
 
 
-def _is_stored_as_dict(copy: schema.Type) -> bool:
-    return isinstance(copy, (*_RECORDS, schema.DictType)) and not getattr(copy, "array_like", False)
+def _is_stored_as_dict(node: schema.Type) -> bool:
+    return isinstance(node, (*_RECORDS, schema.DictType)) and not getattr(node, "array_like", False)
 
 
 def is_ambiguous(union: schema.UnionType) -> bool:
@@ -40,37 +40,37 @@ def _member_for(data: Any, union: schema.UnionType) -> schema.Type:
     return schema.AnyType()
 
 
-def with_lists(data: Any, copy: schema.Type, names: dict[str, str], path: str = "$") -> Any:
+def with_lists(data: Any, node: schema.Type, names: dict[str, str], path: str = "$") -> Any:
     """Return the data with a list in place of each `NamedTuple`'s dict. Adds the name of each position in such a list
     to `names`, under the path that msgspec would report."""
     if not isinstance(data, dict | list | tuple | set | frozenset):
         return data
-    copy = _bare(copy)
-    if isinstance(copy, schema.UnionType):
-        copy = _member_for(data, copy)
+    node = _bare(node)
+    if isinstance(node, schema.UnionType):
+        node = _member_for(data, node)
     if isinstance(data, dict):
-        if isinstance(copy, schema.DictType):
-            return {key: with_lists(item, copy.value_type, names, f"{path}[...]") for key, item in data.items()}
-        if not isinstance(copy, _RECORDS):
+        if isinstance(node, schema.DictType):
+            return {key: with_lists(item, node.value_type, names, f"{path}[...]") for key, item in data.items()}
+        if not isinstance(node, _RECORDS):
             return data
-        if not isinstance(copy, schema.NamedTupleType):
+        if not isinstance(node, schema.NamedTupleType):
             return data | {
                 name: with_lists(data[name], field.type, names, f"{path}.{name}")
-                for field in copy.fields
+                for field in node.fields
                 if (name := field.encode_name) in data
             }
-        for position, field in enumerate(copy.fields):
+        for position, field in enumerate(node.fields):
             names[f"{path}[{position}]"] = field.name
             if field.required and field.name not in data:
                 raise Mismatch(with_names(f"Object missing required field `{field.name}`{at(path)}", names))
-        data = [data.get(field.name, field.default) for field in copy.fields]
-    if isinstance(copy, schema.CollectionType):
-        types = [copy.item_type] * len(data)
-    elif isinstance(copy, schema.TupleType):
-        types = list(copy.item_types)
-    elif isinstance(copy, schema.NamedTupleType | schema.StructType):
-        tag: list[schema.Type] = [] if getattr(copy, "tag", None) is None else [schema.AnyType()]
-        types = tag + [field.type for field in copy.fields]
+        data = [data.get(field.name, field.default) for field in node.fields]
+    if isinstance(node, schema.CollectionType):
+        types = [node.item_type] * len(data)
+    elif isinstance(node, schema.TupleType):
+        types = list(node.item_types)
+    elif isinstance(node, schema.NamedTupleType | schema.StructType):
+        tag: list[schema.Type] = [] if getattr(node, "tag", None) is None else [schema.AnyType()]
+        types = tag + [field.type for field in node.fields]
     else:
         return data
     return [

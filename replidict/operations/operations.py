@@ -11,10 +11,20 @@ from replidict.copy.calls import NO_REVISION, NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.leases import milliseconds
 from replidict.copy.waiting import Steps, Waiter
-from replidict.errors import DiskFull, EncodingError, LeaseLost, NotCommitted, OutcomeUnknown, ReplidictError, brief
+from replidict.errors import (
+    DecodingError,
+    DiskFull,
+    EncodingError,
+    LeaseLost,
+    NotCommitted,
+    OutcomeUnknown,
+    ReplidictError,
+    brief,
+)
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, LABEL, decode_key
 from replidict.machine.equality import canonical_key, canonical_keys, key_at
+from replidict.machine.outcomes import Item
 from replidict.machine.transactions import add, number
 from replidict.operations.arguments import (
     check_no_pairs,
@@ -28,7 +38,7 @@ from replidict.operations.arguments import (
 )
 from replidict.operations.keyspace import Keyspace
 from replidict.operations.value_codec import ValueCodec
-from replidict.options import Options
+from replidict.options import Options, Seconds
 from replidict.runtime.pauses import blame_pause
 
 # -- optimistic writes ------------------------------------------------------------------------------------------------
@@ -106,7 +116,7 @@ def write_if_unchanged(
 # computes the sum.
 
 
-def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: float | None = None) -> cmd.Increment:
+def increment_of(encoded: bytes, by: Any, default: Any, options: Options, ttl: Seconds | None = None) -> cmd.Increment:
     """Return the operation that increments the number under an encoded key. Raises `TypeError` if `by` or `default` is
     not a number, and `ValueError` if `ttl` is invalid."""
     number(by), number(default)
@@ -189,6 +199,8 @@ class Modifiers(NamedTuple):
     """The id of the lease to which the key is attached."""
     fence: tuple[str, int] | None = None
     """The name of the lock, and the token with which it must be held."""
+    keep_ttl: bool = False
+    """Whether the key keeps its deadline and lease."""
 
     def expiring(self, operation: Written) -> Written | cmd.Expiring:
         """Return the write with the ttl and the lease added, if they are set."""
@@ -199,6 +211,16 @@ class Modifiers(NamedTuple):
     def on(self, operation: Keyed) -> cmd.Operation:
         """Return the write with all of these options added."""
         return fenced(self.expiring(operation), self.fence)
+
+    def storing(self, key: bytes, data: bytes) -> cmd.Put | cmd.Expiring | cmd.Rewrite:
+        """Return the write with which a transaction stores a value."""
+        return cmd.Rewrite(key, data) if self.keep_ttl else self.expiring(cmd.Put(key, data))
+
+    def if_at(self, key: bytes, revision: int | None, data: bytes) -> Prepared:
+        """Return a write that stores a value if the key has this revision or, if that is None, is absent. It is a
+        transaction, because `Add` and `Replace` don't return the new revision."""
+        operation = cmd.Transact([(key, revision)], [self.storing(key, data)])
+        return Prepared(fenced(operation, self.fence), 2 * len(key) + len(data))
 
 
 PLAIN = Modifiers()
@@ -223,10 +245,23 @@ class Operations(Generic[K, V]):
         return self._values.encode_pairs(self._keyspace.full_pairs(pairs))
 
     def put(self, key: K, value: V, modifiers: Modifiers) -> Prepared:
-        """Return the write for `set` and `submit`."""
+        """Return a write that stores a value without reading the key, so it keeps no unknown fields."""
         encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
-        put = cmd.Put(encoded, data)
-        return Prepared(put if modifiers is PLAIN else modifiers.on(put), len(encoded) + len(data))
+        if self._values.warns_of_unknown:
+            self._values.over(self._keyspace.peek(key), data, key)
+        operation: cmd.Operation = cmd.Put(encoded, data)
+        if modifiers.keep_ttl:
+            operation = fenced(cmd.Transact([], [cmd.Rewrite(encoded, data)]), modifiers.fence)
+        elif modifiers is not PLAIN:
+            operation = modifiers.on(cmd.Put(encoded, data))
+        return Prepared(operation, len(encoded) + len(data))
+
+    def set(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[Any]:
+        """Store a value. Returns the revision. Unlike the other operations, this encodes its arguments at once."""
+        if not self._values.keeps_unknown:
+            return waiter.write(self.put(key, value, modifiers), seconds)
+        encoded, data = self._keyspace.encode(key), self._values.encode(value, key)
+        return self._set_over(waiter, key, encoded, data, lambda _: True, modifiers, seconds)
 
     def add(self, waiter: Waiter, key: K, value: V, modifiers: Modifiers, seconds: float) -> Steps[bool]:
         """Store a value if the key is absent. Returns whether it was stored."""
@@ -245,7 +280,7 @@ class Operations(Generic[K, V]):
         )
         if encoded is None:
             return False
-        if self._values.is_faithful:
+        if self._values.is_faithful and not modifiers.keep_ttl:
             operation = modifiers.on(cmd.CompareAndSet(encoded, old, data))
             prepared = Prepared(operation, len(encoded) + len(old) + len(data))
             try:
@@ -255,14 +290,10 @@ class Operations(Generic[K, V]):
                     self._check_codec(key)
                 raise
 
-        def look() -> tuple[Prepared | None, bool]:
-            item = self._keyspace.map.find(key)
-            if item is None or not self._equal(key, item.value, old):
-                return None, False
-            return Prepared(modifiers.on(cmd.Replace(encoded, data, item.revision)), len(encoded) + len(data)), True
+        def is_expected(item: Item | None) -> bool:
+            return item is not None and self._equal(key, item.value, old)
 
-        nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
-        return (yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds))[1]
+        return (yield from self._set_over(waiter, key, encoded, data, is_expected, modifiers, seconds)) is not None
 
     def _check_codec(self, key: K) -> None:
         """Raise `DecodingError` if a key's value belongs to a custom codec, which explains why a write has failed."""
@@ -270,13 +301,12 @@ class Operations(Generic[K, V]):
             self._values.decode(key, item.value)
 
     def _equal(self, key: K, present: bytes, expected: bytes) -> bool:
-        """Compare two values with `==`, after this process has decoded them."""
-        if present == expected:
-            return True
-        left, right = (self._values.decode(key, data) for data in (present, expected))
         try:
-            return bool(left == right)
+            return present == expected or self._values.equal(key, present, expected)
+        except DecodingError:
+            raise
         except Exception as error:
+            self._check_codec(key)
             raise EncodingError(
                 f"the value of {brief(key)} can't be compared: {type(error).__name__}: {error}; nothing was changed"
             ) from error
@@ -285,8 +315,10 @@ class Operations(Generic[K, V]):
         self, waiter: Waiter, key: K, value: V, revision: int, modifiers: Modifiers, seconds: float
     ) -> Steps[bool]:
         """Store a value if the current one has this revision. Returns whether it was stored."""
-        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
         revision = _revision_of(revision)
+        if modifiers.keep_ttl or self._values.converter is not None:
+            return (yield from self.set_if(waiter, key, value, revision, modifiers, seconds)) is not None
+        encoded, data = self._keyspace.encode_lookup(key), self._values.encode(value, key)
         if encoded is None:
             return False
         operation = modifiers.on(cmd.Replace(encoded, data, revision))
@@ -302,10 +334,40 @@ class Operations(Generic[K, V]):
         revision = None if revision is None else _revision_of(revision)
         if encoded is None:
             return None
-        # `Add` and `Replace` return only a bool, whereas a transaction returns its revision.
-        operation = cmd.Transact([(encoded, revision)], [modifiers.expiring(cmd.Put(encoded, data))])
-        prepared = Prepared(fenced(operation, modifiers.fence), 2 * len(encoded) + len(data))
-        result = yield from waiter.write(prepared, seconds)
+        if revision is not None and self._values.keeps_unknown:
+            return (
+                yield from self._set_over(
+                    waiter, key, encoded, data, lambda item: _revision_in(item) == revision, modifiers, seconds
+                )
+            )
+        if revision is not None and self._values.warns_of_unknown:
+            self._values.over(self._keyspace.peek(key), data, key)
+        result = yield from waiter.write(modifiers.if_at(encoded, revision, data), seconds)
+        return result if isinstance(result, int) else None
+
+    def _set_over(
+        self,
+        waiter: Waiter,
+        key: K,
+        encoded: bytes,
+        data: bytes,
+        wanted: Callable[[Item | None], bool],
+        modifiers: Modifiers,
+        seconds: float,
+    ) -> Steps[int | None]:
+        """Read a key, and store a value over it if its item is `wanted`, with no other write in between. Returns the
+        new revision, or None if nothing was stored."""
+
+        def look() -> tuple[Prepared | None, None]:
+            item = self._keyspace.map.find(key)
+            if not wanted(item):
+                return None, None
+            merged = self._values.over(None if item is None else item.value, data, key)
+            return modifiers.if_at(encoded, _revision_in(item), merged), None
+
+        # Unlike `NOTHING`, this fails if the lock or the lease is lost.
+        nothing = Prepared(modifiers.on(cmd.Replace(encoded, b"", NO_REVISION)), len(encoded))
+        result, _ = yield from write_if_unchanged(waiter, look, nothing, f"the value of {brief(key)}", seconds)
         return result if isinstance(result, int) else None
 
     def delete(self, waiter: Waiter, key: K, revision: int, seconds: float) -> Steps[bool]:
@@ -330,7 +392,7 @@ class Operations(Generic[K, V]):
             return _removal(cmd.Remove(encoded, item.revision)), self._values.decode(key, item.value)
 
         what = f"the value of key {brief(key)}"
-        take = self._take(encoded, len(self._stored(key) or b""))
+        take = self._take(encoded, self._size_of(key))
         taken, value = yield from write_if_unchanged(waiter, look, NOTHING, what, seconds, take)
         return self._values.decode(key, taken[1]) if isinstance(taken, list) else value
 
@@ -353,14 +415,13 @@ class Operations(Generic[K, V]):
         is_default = self._values.converter is None and self._values.codec.decode is DEFAULT_CODEC.decode
         return Prepared(cmd.Take(key), len(key or b"") + size) if is_default else None
 
-    def _stored(self, key: Hashable) -> bytes | None:
-        """Return a key's encoded value without blocking, or None if the key is absent or the copy isn't readable.
+    def _size_of(self, key: Hashable) -> int:
+        """Return the size of a key's encoded value, as far as it is known without blocking.
 
         The value counts towards the size of a write that returns it, because all nodes keep a batch's results until the
         next batch is applied. Otherwise, one batch could return the same large value to hundreds of callers.
         """
-        item = self._keyspace.map.find(key) if self._copy.is_readable else None
-        return None if item is None else item.value
+        return len(self._keyspace.peek(key) or b"")
 
     def _last(self) -> tuple[Prepared, tuple[Any, Any]]:
         while True:
@@ -390,7 +451,7 @@ class Operations(Generic[K, V]):
         """Store a value if the key is absent. Returns the value that the key has afterwards."""
         encoded, data = self._keyspace.encode(key), self._values.encode(default, key)
         fresh = self._values.decode(key, data)  # decode the value before storing it, because decoding may fail
-        size = len(encoded) + max(len(data), len(self._stored(key) or b""))
+        size = len(encoded) + max(len(data), self._size_of(key))
         found = yield from waiter.write(Prepared(cmd.SetDefault(encoded, data), size), seconds)
         assert isinstance(found, bytes)
         return fresh if found == data else self._values.decode(key, found)
@@ -417,9 +478,34 @@ class Operations(Generic[K, V]):
             writes: list[cmd.Write] = [modifiers.expiring(cmd.Put(key, value)) for key, value in part]
             return Prepared(fenced(cmd.Transact([], writes), modifiers.fence), size)
 
-        more = 0 if modifiers is PLAIN else EXPIRING_BYTES
-        results = yield from self._in_turn(waiter, pairs, more, prepare, seconds, "stored")
+        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
+            if self._values.keeps_unknown:
+                return self._store_over(waiter, part, modifiers, left)
+            return waiter.write(prepare(part, size), left)
+
+        more = 0 if modifiers is PLAIN and not self._values.keeps_unknown else EXPIRING_BYTES
+        results = yield from self._in_turn(pairs, more, write, seconds, "stored")
         return results[-1]  # type: ignore[return-value]  # the results are revisions
+
+    def _store_over(self, waiter: Waiter, pairs: Pairs, modifiers: Modifiers, seconds: float) -> Steps[cmd.Result]:
+        """Store values as one command, and keep the unknown fields of the values that they replace."""
+
+        def look() -> tuple[Prepared, None]:
+            checks, writes, size = [], list[cmd.Write](), 0
+            for encoded, data in pairs:
+                item = self._keyspace.map.find(key := self._keyspace.decode(encoded))
+                merged = self._values.over(None if item is None else item.value, data, key)
+                checks.append((encoded, _revision_in(item)))
+                writes.append(modifiers.storing(encoded, merged))
+                size += 2 * len(encoded) + len(merged) + CHECKED_BYTES + EXPIRING_BYTES
+            if len(pairs) > 1 and size > self._options.max_command_bytes + self._options.max_value_bytes:
+                raise EncodingError(
+                    f"with the unknown fields that they keep, these {len(pairs):,} values have {size:,} bytes, which "
+                    "is too much for one command: store fewer at a time"
+                )
+            return Prepared(fenced(cmd.Transact(checks, writes), modifiers.fence), size), None
+
+        return (yield from write_if_unchanged(waiter, look, NOTHING, "one of the values", seconds))[0]
 
     def delete_many(self, waiter: Waiter, keys: Any, seconds: float) -> Steps[int]:
         """Remove many keys. Returns how many were there.
@@ -429,34 +515,33 @@ class Operations(Generic[K, V]):
         result lists them.
         """
         keys = keys_of(keys)
+        if self._keyspace.prefix:  # no tuple is a key here, and the error says more than the warning about that
+            check_no_pairs(keys, self._keyspace.peek, self._values.encode)
         found = [data for key in keys if (data := self._keyspace.encode_lookup(key)) is not None]
         encoded = [
             (key, key) for key in dict(zip(canonical_keys(found), found, strict=True)).values()
         ]  # 1 and 1.0 are one key
 
-        def prepare(part: Pairs, size: int) -> Prepared:
+        def write(part: Pairs, size: int, left: float) -> Steps[cmd.Result]:
             look = cmd.Transact([(key, None) for key, _ in part], [])
-            return Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look)
+            return waiter.write(Prepared(cmd.Transact([], [cmd.Delete(key) for key, _ in part]), size, look), left)
 
-        results = (
-            (yield from self._in_turn(waiter, encoded, CHECKED_BYTES, prepare, seconds, "removed")) if found else []
-        )
+        results = (yield from self._in_turn(encoded, CHECKED_BYTES, write, seconds, "removed")) if found else []
         removed = sum(len(present) for present in results if isinstance(present, list))
         if not removed:
-            check_no_pairs(keys, self._stored, self._values.encode)
+            check_no_pairs(keys, self._keyspace.peek, self._values.encode)
         return removed
 
     def _in_turn(
         self,
-        waiter: Waiter,
         entries: Pairs,
         more: int,
-        prepare: Callable[[Pairs, int], Prepared],
+        write: Callable[[Pairs, int, float], Steps[cmd.Result]],
         seconds: float,
         done: str,
     ) -> Steps[list[cmd.Result]]:
-        """Write all entries, with as many commands as they need (rule 1), and return the results. `prepare` gets the
-        entries of one command and their total size, which includes `more` bytes of overhead per entry.
+        """Write all entries, with as many commands as they need (rule 1), and return the results. `write` gets the
+        entries of one command, their total size with `more` bytes of overhead per entry, and the seconds that are left.
 
         If a write fails, the error says how many entries had already been written. `done` is the verb for that message:
         "stored" or "removed".
@@ -466,7 +551,7 @@ class Operations(Generic[K, V]):
         for part, size in in_commands(entries, self._options.max_command_bytes, more):
             try:
                 left = max(deadline - clock(), 0.0) if written else seconds
-                results.append((yield from waiter.write(prepare(part, size), left)))
+                results.append((yield from write(part, size, left)))
             except ReplidictError as error:
                 if not written:
                     raise
@@ -482,7 +567,7 @@ class Operations(Generic[K, V]):
         by: int | float | Decimal,
         default: int | float | Decimal,
         seconds: float,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
     ) -> Steps[int | float | Decimal]:
         """Add to a number and return the sum. If this creates the key, the key expires after `ttl` seconds."""
         operation = increment_of(self._keyspace.encode(key), by, default, self._options, ttl)
@@ -512,7 +597,7 @@ class Operations(Generic[K, V]):
 
         return (yield from write_if_unchanged(waiter, look, NOTHING, f"the value of {brief(key)}", seconds))[1]
 
-    def expire(self, waiter: Waiter, key: object, ttl: float | None, seconds: float) -> Steps[bool]:
+    def expire(self, waiter: Waiter, key: object, ttl: Seconds | None, seconds: float) -> Steps[bool]:
         """Change or remove the ttl of a key. Returns whether the key exists."""
         encoded = self._keyspace.encode_lookup(key)
         ttl_ms = None if ttl is None else milliseconds(ttl_of(ttl))
@@ -531,6 +616,10 @@ class Operations(Generic[K, V]):
 
 def _revision_of(revision: object) -> int:
     return number_of(revision, "revision", "a revision, as `versioned` and `set` return it")
+
+
+def _revision_in(item: Item | None) -> int | None:
+    return None if item is None else item.revision
 
 
 def _removal(operation: cmd.Remove) -> Prepared:

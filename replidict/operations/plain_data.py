@@ -1,4 +1,4 @@
-"""Turns objects into plain data, which the built-in codec can store, and checks what comes back from it.
+"""Turns objects into plain data, which the built-in codec can store.
 
 A class with named fields becomes a dict, and an enum its value. No class name is stored.
 """
@@ -12,19 +12,21 @@ from collections.abc import Callable, Hashable, Mapping, Set
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
 import msgspec
+from msgspec import UNSET
 
-from replidict.errors import EncodingError, brief
+from replidict.errors import EncodingError
 from replidict.machine.codec import encode
 
-_SCALARS: Final = frozenset(
+SCALARS: Final = frozenset(
     {NoneType, bool, int, float, str, bytes, bytearray, Decimal, UUID, dt.datetime, dt.date, dt.time, dt.timedelta}
 )
-_SEQUENCES: Final = (list, tuple, deque)
+SEQUENCES: Final = (list, tuple, deque)
 
 
 class Mismatch(Exception):
@@ -45,6 +47,7 @@ def _is_named_tuple(kind: type) -> bool:
     return issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
+@lru_cache(maxsize=1024)
 def field_names(kind: Any) -> Mapping[str, str] | None:
     """Return the attributes of a class with named fields, by the names under which they are stored. Returns None for
     any other class."""
@@ -65,13 +68,14 @@ def field_names(kind: Any) -> Mapping[str, str] | None:
 
 def fields_of(value: Any) -> dict[Any, Any] | None:
     """Return the fields of an object with named fields, or None for any other value."""
-    names = field_names(type(value))
+    kind: Any = type(value)
+    names = field_names(kind)
     if names is None:
         return None
-    fields = {stored: getattr(value, name, msgspec.UNSET) for stored, name in names.items()}
-    if is_model(type(value)):
+    fields = {stored: field for stored, name in names.items() if (field := getattr(value, name, UNSET)) is not UNSET}
+    if is_model(kind):
         fields |= getattr(value, "__pydantic_extra__", None) or {}
-    return {name: field for name, field in fields.items() if field is not msgspec.UNSET}
+    return fields
 
 
 def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
@@ -86,14 +90,13 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
         original: If pydantic has dumped `value`, the object that it was given. pydantic drops those names, too.
     """
     kind = type(value)
-    if kind in _SCALARS:
+    if kind in SCALARS:
         return value
     if isinstance(value, Enum):
         return plain(value.value, hook)
     if is_model(kind):
         return hook(value)
-    while getattr(type(original), "__pydantic_root_model__", False):
-        original = original.root
+    original = without_root(original)
     if kind is tuple and _is_named_tuple(type(original)) and len(value) == len(original):
         value = dict(zip(original._fields, value, strict=True))
     elif (fields := fields_of(value)) is not None:
@@ -101,8 +104,8 @@ def plain(value: Any, hook: Callable[[Any], Any], original: Any = None) -> Any:
     if isinstance(value, Mapping):
         originals = original if isinstance(original, Mapping) else fields_of(original) or {}
         return {_plain_key(key, hook): plain(item, hook, originals.get(key)) for key, item in value.items()}
-    if isinstance(value, _SEQUENCES):
-        paired = original if isinstance(original, _SEQUENCES) and len(original) == len(value) else [None] * len(value)
+    if isinstance(value, SEQUENCES):
+        paired = original if isinstance(original, SEQUENCES) and len(original) == len(value) else [None] * len(value)
         items = [plain(item, hook, before) for item, before in zip(value, paired, strict=True)]
         return tuple(items) if isinstance(value, tuple) else items
     if isinstance(value, Set):
@@ -138,60 +141,43 @@ def _plain_key(key: Any, hook: Callable[[Any], Any]) -> Hashable:
     return data
 
 
-def check_classes(value: Any, back: Any, path: str = "$", is_default: bool = False) -> None:
-    """Raise `Mismatch` if a part of `value` has another class in `back`, which was read from its plain data.
-
-    `is_default` is True within the default of a model's field, which pydantic converts only when it reads it.
-    """
-    kind, other = type(value), type(back)
-    if kind is other and kind in _SCALARS:
-        return
-    fields, others = fields_of(value), fields_of(back)
-    if fields is not None and others is not None:
-        if _is_same_class(kind, other):
-            given = getattr(value, "__pydantic_fields_set__", fields)
-            for name, field in fields.items():
-                check_classes(field, others.get(name, field), f"{path}.{name}", name not in given)
-            for field in dataclasses.fields(value) if dataclasses.is_dataclass(value) else ():
-                # pydantic ignores what is stored for such a field. The second comparison lets NaN pass.
-                if not field.init and fields.get(field.name) != others.get(field.name) == others.get(field.name):
-                    raise Mismatch(f"a field with init=False would lose its value{at(f'{path}.{field.name}')}")
-            return
-    elif fields is None and others is None:
-        if isinstance(value, Mapping) and isinstance(back, Mapping):
-            _check_mapping(value, back, path, is_default)
-            return
-        if isinstance(value, (*_SEQUENCES, Set)) and isinstance(back, (*_SEQUENCES, Set)):
-            _check_items(value, back, path, is_default)
-            return
-        if kind is other or value == back:  # for instance, 1 in a float field
-            return
-    if not (is_default and fields is None):
-        raise Mismatch(f"{kind.__name__} would be read back as {other.__name__}{at(path)}")
+def without_root(value: Any) -> Any:
+    """Return the content of a pydantic `RootModel`, or any other value as it is."""
+    while getattr(type(value), "__pydantic_root_model__", False):
+        value = value.root
+    return value
 
 
-def _is_same_class(kind: type, other: type) -> bool:
-    """Whether `other` is `kind`, or is a generic model like `kind` with its type arguments."""
-    return kind is other or getattr(other, "__pydantic_generic_metadata__", {}).get("origin") is kind
+def parts(value: Any, data: Any) -> dict[Any, Any]:
+    """Return the fields or items of a value, by their key or position in its plain data. Those that can't be found
+    there are left out. A set has no positions, so if its items have one class, any of them stands for each."""
+    if not isinstance(data, dict | list | tuple):
+        return {}
+    value = without_root(value)
+    fields = fields_of(value)
+    if isinstance(data, dict):
+        if fields is not None:
+            return {name: field for name, field in fields.items() if name in data}
+        if not isinstance(value, Mapping):
+            return {}
+        if len(value) == len(data) and value.keys() != data.keys():  # the keys were converted
+            return dict(zip(data, value.values(), strict=True))
+        return {key: item for key, item in value.items() if key in data}
+    if isinstance(value, msgspec.Struct) and fields is not None:
+        first = 0 if value.__struct_config__.tag is None else 1
+        return dict(zip(range(first, len(data)), fields.values(), strict=False))
+    if isinstance(value, Set) and len(set(map(type, value))) == 1:
+        return dict.fromkeys(range(len(data)), next(iter(value)))
+    return dict(enumerate(value)) if isinstance(value, SEQUENCES) and len(value) == len(data) else {}
 
 
-def _check_mapping(value: Mapping[Any, Any], back: Mapping[Any, Any], path: str, is_default: bool) -> None:
-    in_order = list(back) if len(back) == len(value) else None
-    for position, (key, item) in enumerate(value.items()):
-        where = f"{path}[{brief(key)}]"
-        if key in back:
-            check_classes(item, back[key], where, is_default)
-        elif in_order is not None:  # the key itself has changed
-            check_classes(key, in_order[position], where, is_default)
-            check_classes(item, back[in_order[position]], where, is_default)
-
-
-def _check_items(value: Any, back: Any, path: str, is_default: bool) -> None:
-    kinds, others = list(map(type, value)), list(map(type, back))
-    if isinstance(value, Set) or isinstance(back, Set):
-        for kind in set(kinds):  # a set has no positions by which to pair the items
-            if kind not in _SCALARS and others and not any(_is_same_class(kind, other) for other in set(others)):
-                raise Mismatch(f"{kind.__name__} would be read back as {others[0].__name__}{at(path + '[...]')}")
-    elif kinds == others or set(kinds) != set(others):  # otherwise, a validator has sorted or filtered the items
-        for position, (item, found) in enumerate(zip(value, back, strict=False)):
-            check_classes(item, found, f"{path}[{position}]", is_default)
+@lru_cache(maxsize=1024)
+def aliases_of(kind: Any) -> list[tuple[str, str]]:
+    """Return the name of each field of a pydantic class with each other key under which the field can be read."""
+    fields = kind.__pydantic_fields__ if is_model(kind) else {}
+    return [
+        (name, key)
+        for name, field in fields.items()
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
+        if isinstance(key := getattr(alias, "path", [alias])[0], str) and key not in fields
+    ]

@@ -3,28 +3,52 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from copy import deepcopy
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from typing_extensions import override
 
 from replidict.errors import DecodingError, EncodingError, brief
 from replidict.machine.codec import Codec, FaithfulCodec, quick_decoder, value_of, without_label
+from replidict.machine.equality import equal
 from replidict.operations.arguments import encoded_pairs, encoded_value
-from replidict.operations.conversion import Converter, converter_for
+from replidict.operations.conversion import Converter, converter_for, guarded
+from replidict.operations.differences import differences
 from replidict.operations.keyspace import Keyspace
+from replidict.operations.other_versions import UNREADABLE, Unknown, adopt_defaults, may_have_more, unknown_fields
 from replidict.operations.plain_data import Mismatch
+from replidict.operations.round_trip import RoundTrips
 from replidict.options import Options
 
 _NO_KEY: Final = object()
+
+
+class Typing(NamedTuple):
+    """The arguments `type=`, `exact=` and `keep_unknown=` of a view. What is None is inherited."""
+
+    kind: Any = None
+    """The type of the values. `Any` stands for no type."""
+    exact: bool | None = None
+    keep_unknown: bool | None = None
+
+
+INHERITED: Final = Typing()
 
 
 class ValueCodec:
     """The program's codec, with the size limit for values, and with errors that name the key. A dict passes it on to
     its transactions, watches, queues and streams."""
 
-    def __init__(self, codec: Codec, options: Options) -> None:
-        self.codec, self._options = codec, options
+    def __init__(
+        self, codec: Codec, options: Options, exact: bool | None = None, keep_unknown: bool | None = None
+    ) -> None:
+        """Without a type, `exact` and `keep_unknown` are only passed on to the views of this view."""
+        self.codec, self._options, self._exact, self._keep_unknown = codec, options, exact, keep_unknown
+        self.keeps_unknown = False
+        """Whether a write must store the result of `over`, and only if the key is still unchanged."""
+        self.warns_of_unknown = False
+        """Whether a write should call `over` for its warning. The copy may be stale for that."""
         self.is_faithful = isinstance(codec, FaithfulCodec)
         """Whether the state machine understands the encoded values, so that it can compare and increment them."""
         self.decode: Callable[[object, bytes], Any] = partial(value_of, codec.decode)
@@ -34,18 +58,26 @@ class ValueCodec:
         self.converter: Converter | None = None
         """The converter for `type=`, or None if the values are stored as they are."""
 
-    def for_view(self, keyspace: Keyspace, kind: Any = None, entries: str = "") -> ValueCodec:
-        """Return the codec for a view, such as a sub-dict. Raises `TypeError` if the type is not supported.
+    def for_view(self, keyspace: Keyspace, given: Typing = INHERITED, entries: str = "") -> ValueCodec:
+        """Return the codec for a view, such as a sub-dict. Raises `TypeError` if the type is not supported, and
+        `ValueError` if another argument is invalid.
 
         Args:
             keyspace: The keyspace of the keys that the view passes to the codec.
-            kind: The view's `type=`. None stands for this codec's type, and `Any` for no type.
+            given: The view's arguments.
             entries: The full prefix, if the view is a queue or a stream.
         """
-        if kind is Any or kind is object:
-            return ValueCodec(self.codec, self._options)
-        converter = self.converter if kind is None else converter_for(kind)
-        return self if converter is None else TypedCodec(self.codec, converter, keyspace, entries)
+        if given == INHERITED and self.converter is None:
+            return self
+        exact = _flag_of(given.exact, "exact", self._exact)
+        keep_unknown = _flag_of(given.keep_unknown, "keep_unknown", self._keep_unknown)
+        if given.kind is Any or given.kind is object:
+            converter = None
+        else:
+            converter = self.converter if given.kind is None else converter_for(given.kind)
+        if converter is None:
+            return ValueCodec(self.codec, self._options, exact, keep_unknown)
+        return TypedCodec(self.codec, converter, keyspace, entries, exact, keep_unknown)
 
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
         """Encode a value. Raises `EncodingError` if it can't be stored or is too large. `key` is for the message."""
@@ -55,36 +87,147 @@ class ValueCodec:
         """Encode many values and their full keys. An `EncodingError` names the key."""
         return encoded_pairs(pairs, self.codec, self._options)
 
+    def over(self, present: bytes | None, data: bytes, key: object) -> bytes:
+        """Return what to store when the encoded value `data` replaces `present`, which is None if the key is absent.
+        Raises `EncodingError` if the unknown fields of `present` must be kept, but can't be."""
+        return data
+
+    def equal(self, key: object, present: bytes, expected: bytes) -> bool:
+        """Whether two encoded values are equal, for `compare_and_set`. May raise any error of their `__eq__`."""
+        if self.is_faithful:
+            return equal(present, expected)
+        return bool(self.decode(key, present) == self.decode(key, expected))
+
+
+def _flag_of(given: object, name: str, inherited: bool | None) -> bool | None:
+    if given is not None and not isinstance(given, bool):
+        raise ValueError(f"{name}={brief(given)}: must be True or False")
+    return inherited if given is None else given
+
 
 class TypedCodec(ValueCodec):
     """The codec of a view with `type=`. The program's codec gets and returns plain data."""
 
-    def __init__(self, codec: Codec, converter: Converter, keyspace: Keyspace, entries: str) -> None:
-        super().__init__(codec, keyspace.options)
+    def __init__(
+        self,
+        codec: Codec,
+        converter: Converter,
+        keyspace: Keyspace,
+        entries: str,
+        exact: bool | None,
+        keep_unknown: bool | None,
+    ) -> None:
+        super().__init__(codec, keyspace.options, exact, keep_unknown)
         self._converter, self._keyspace, self._entries = converter, keyspace, entries
         # Different plain data can be equal values, and a sum may not fit the type. Only this process can tell.
         self.is_faithful = False
         self.converter = converter
+        self.keeps_unknown, self.warns_of_unknown = keep_unknown is True, keep_unknown is None
         # These refer to no method, because a reference cycle would keep the state machine in memory after `close`.
         self.decode = partial(_decode, codec, converter, keyspace)
         self.decode_quickly = lambda data: converter.load(codec.decode(data))
+        self._trips = RoundTrips(converter, partial(encoded_value, codec=codec, options=self._options), codec.decode)
+
+    def _where(self, key: object) -> str:
+        return brief(self._entries) if key is _NO_KEY else f"key {brief(self._keyspace.full_key(key))}"
+
+    def _refusal(self, key: object, error: Mismatch | EncodingError) -> EncodingError:
+        why = f"does not fit {self._converter.name}" if isinstance(error, Mismatch) else "can't be stored"
+        return EncodingError(f"the value for {self._where(key)} {why}: {error}")
+
+    def _field(self, owner: type | None, name: object) -> str:
+        return f"the {self._converter.name}" if owner is None else f"{owner.__name__}.{name}"
 
     @override
     def encode(self, value: object, key: object = _NO_KEY) -> bytes:
         try:
-            data = super().encode(self._converter.dump(value))
-            self._converter.check(value, self.codec.decode(data))
+            trip = self._trips.exact(value) if self._exact else self._trips.usual(value)
+            harm = self._trips.harm(trip) if trip.found and self._exact is None else ()
         except (Mismatch, EncodingError) as error:
-            where = brief(self._entries) if key is _NO_KEY else f"key {brief(self._keyspace.full_key(key))}"
-            why = f"does not fit {self._converter.name}" if isinstance(error, Mismatch) else "can't be stored"
-            raise EncodingError(f"the value for {where} {why}: {error}") from error
-        return data
+            raise self._refusal(key, error) from error
+        for each in harm:
+            self._keyspace.warned.once(
+                ("exact", each.owner or self._converter.name, each.field),
+                f"{self._field(each.owner, each.field)} is not read back as it was written for {self._where(key)}: "
+                f"{each.described()}. Pass exact=True with type= to store the field's own value or refuse the write, "
+                "or exact=False to accept this",
+            )
+        return trip.encoded
 
     @override
     def encode_pairs(self, pairs: Iterable[tuple[Any, Any]]) -> list[tuple[bytes, bytes]]:
         whole = self._keyspace.whole
-        encode = self.for_view(whole).encode
-        return [(whole.encode(key), encode(value, key)) for key, value in pairs]
+        codec, encoded = self.for_view(whole), []
+        for key, value in pairs:
+            encoded.append((whole.encode(key), data := codec.encode(value, key)))
+            if self.warns_of_unknown:
+                codec.over(whole.peek(key), data, key)
+        return encoded
+
+    @override
+    def over(self, present: bytes | None, data: bytes, key: object) -> bytes:
+        if present is None or present == data or self._keep_unknown is False:
+            return data
+        try:
+            stored = self.codec.decode(present)
+        except DecodingError:  # overwriting is the way to repair such a value
+            return data
+        plain = self.codec.decode(data)
+        try:
+            if not guarded(may_have_more, stored, plain):
+                return data
+            unknown = self._unknown(stored, plain)
+            if self.keeps_unknown:
+                return self._keeping(unknown, plain, data) if unknown else data
+        except (Mismatch, EncodingError) as error:
+            if not self.keeps_unknown:
+                return data
+            raise EncodingError(
+                f"the value for {self._where(key)} can't keep the stored fields that {self._converter.name} doesn't "
+                f"know: {error}. To drop them, write through a view with keep_unknown=False"
+            ) from error
+        for each in unknown:
+            owner = self._converter.name if each.owner is dict else each.owner.__name__
+            self._keyspace.warned.once(
+                ("keep_unknown", each.owner, each.name),
+                f"writing {self._where(key)} drops the stored field {brief(each.name)}, which {owner} doesn't know. "
+                "Pass keep_unknown=True to sub() to keep such fields, or keep_unknown=False to drop them",
+            )
+        return data
+
+    def _unknown(self, stored: Any, plain: Any) -> list[Unknown]:
+        try:
+            old = self._converter.load(deepcopy(stored))  # a validator may change its input
+        except Mismatch:
+            old = UNREADABLE
+        return guarded(list, unknown_fields(old, stored, self._converter.load(deepcopy(plain)), plain))
+
+    def _keeping(self, unknown: list[Unknown], plain: Any, data: bytes) -> bytes:
+        """Add the unknown fields to `plain`, which is the decoded `data`, and encode it. A field that would change the
+        value is left out: a validator reads it, for instance as the former name of another field."""
+        value = self.decode_quickly(data)
+        unstable = {each.path for each in guarded(differences, value, self.decode_quickly(data))}
+
+        def changes_value() -> bool:
+            found = guarded(differences, value, self._converter.load(deepcopy(plain)))
+            return any(each.path not in unstable for each in found)
+
+        for each in unknown:
+            each.keep()
+        if changes_value():
+            for each in reversed(unknown):
+                each.drop()
+            for each in unknown:
+                each.keep()
+                if changes_value():
+                    each.drop()
+        return encoded_value(plain, self.codec, self._options)
+
+    @override
+    def equal(self, key: object, present: bytes, expected: bytes) -> bool:
+        left, right = self.decode(key, present), self.decode(key, expected)
+        adopt_defaults(left, self.codec.decode(present), right, self.codec.decode(expected))
+        return bool(left == right) or not differences(left, right)
 
 
 def _decode(codec: Codec, converter: Converter, keyspace: Keyspace, key: object, data: bytes) -> Any:

@@ -16,6 +16,7 @@ from threading import Lock, get_ident
 from typing import Any, Generic, NoReturn, Protocol, TypeVar, cast
 
 from replidict.errors import ReplidictError, StorageError, raise_copy
+from replidict.options import Seconds, as_seconds
 from replidict.runtime import operating_system
 from replidict.runtime.fork_hooks import in_forked_child, leave_signals_to_others
 from replidict.runtime.operating_system import clock as clock
@@ -119,9 +120,9 @@ class SetOnce(threading.Event):
         """Raise `RuntimeError`, because this event can't be cleared."""
         raise RuntimeError("this event is set once and for all: it can't be cleared")
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Seconds | None = None) -> bool:
         """Wait until the event is set, for `timeout` seconds at most. Returns whether it is set."""
-        return self._latch.wait(timeout)
+        return self._latch.wait(as_seconds(timeout))
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("this event can't be copied, pickled or sent to another process: the copy would never be set")

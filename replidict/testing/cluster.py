@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 from replidict.api.replicated_dict import ReplicatedDict
 from replidict.errors import ReplidictError
 from replidict.machine.codec import DEFAULT_CODEC, Codec
-from replidict.options import Options
+from replidict.options import Options, Seconds
 from replidict.runtime.operating_system import listen_alone
 from replidict.runtime.threads import Latch, clock
 from replidict.security import split_address
@@ -117,7 +117,7 @@ class Cluster:
     """
 
     def __init__(
-        self, n: int = 3, *, timeout: float = 10.0, options: Options = QUICK, codec: Codec = DEFAULT_CODEC
+        self, n: int = 3, *, timeout: Seconds = 10.0, options: Options = QUICK, codec: Codec = DEFAULT_CODEC
     ) -> None:
         if isinstance(n, bool) or not isinstance(n, int) or n < 1:
             raise ValueError(f"n={n!r}: must be a positive number of nodes")

@@ -16,6 +16,7 @@ from replidict.copy.proposals import Proposals, Write
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError
 from replidict.machine import commands as cmd
 from replidict.node.raft_node import RaftNode
+from replidict.options import Seconds, as_seconds
 from replidict.runtime.threads import clock
 
 # -- failing writes ---------------------------------------------------------------------------------------------------
@@ -148,7 +149,7 @@ class Clock:
         """Return the value of the monotonic clock, plus the total time skipped by `advance`."""
         return clock() + self._ahead
 
-    def advance(self, seconds: float) -> None:
+    def advance(self, seconds: Seconds) -> None:
         """Move the clock forward, without waiting for the time to pass.
 
         Keys, leases and locks expire, and waiting calls time out, if their deadlines fall within the skipped time.
@@ -170,6 +171,7 @@ class Clock:
             >>> "session" in cluster[1]  # doctest: +SKIP
             False
         """
+        seconds = as_seconds(seconds)
         if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 <= seconds < math.inf:
             raise ValueError(f"seconds={seconds!r}: must be a number of seconds, 0 or more")
         self._ahead += seconds

@@ -6,6 +6,7 @@ import asyncio
 import warnings
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 from hypothesis import given, settings
@@ -104,7 +105,6 @@ def test_misuse_is_refused(d: Dict) -> None:
     users: Any = d.sub("u/")
     with pytest.raises(TypeError, match="5 can't be a key under 'u/'"):
         users[5] = 1
-    assert 5 not in users and users.get(5) is None
     with pytest.raises(ValueError, match="prefix=''"):
         d.sub("")
     with pytest.raises(ReplidictError, match="close the dict"), users:
@@ -119,11 +119,23 @@ def test_a_backup_is_of_the_whole_dict(d: Dict, tmp_path: Path) -> None:
     assert not (tmp_path / "b").exists()
 
 
+def test_a_key_of_the_wrong_type_warns_once(d):
+    """A lookup would otherwise look like that of a missing key. The warning points at the caller."""
+    lookups = [SubDict.get, SubDict.__contains__, SubDict.versioned, SubDict.delete]
+    for number, lookup in enumerate([*lookups, lambda view, key: view.transact(lambda t: t.get(key))]):
+        with pytest.warns(UserWarning, match=r"so the UUID .* is never found: convert it") as caught:
+            assert not lookup(d.sub(f"users {number}/"), UUID(int=1))
+        assert [each.filename for each in caught] == [__file__]
+        assert not lookup(d.sub(f"users {number}/"), UUID(int=2))
+
+
 def test_a_key_that_can_not_be_there_is_absent(d):
     """Calls that add no key treat a key that is not a str as absent, as the whole dict treats a key it can't store."""
     users = d.sub("u/")
     assert type(users) is SubDict
-    assert users.pop(5, "default") == "default"
+    with pytest.warns(UserWarning, match="all keys under 'u/' are str, so the int 5 is never found"):
+        assert users.pop(5, "default") == "default"
+    assert 5 not in users and users.get(5) is None
     with pytest.raises(KeyError):
         del users[5]
     assert not users.delete(5) and not users.delete_many([5]) and not users.expire(5, 60)

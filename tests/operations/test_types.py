@@ -152,7 +152,7 @@ def test_values_survive_conversion(whole, name, data):
     kind, values = KINDS[name]
     value = data.draw(values)
     with whole.transaction() as t:
-        t.sub("v/", type=kind)["k"] = value
+        t.sub("v/", type=kind, keep_unknown=False)["k"] = value
         assert t.sub("v/", type=kind)["k"] == value
 
 
@@ -201,7 +201,7 @@ def test_plain_data_is_stored(d, value, stored):
 def test_data_of_other_writers_is_read(d, stored, value):
     """Missing fields get their defaults, unknown ones are ignored, and aliases and the text of JSON are understood."""
     d["v/k"] = stored
-    view = d.sub("v/", type=type(value))
+    view = d.sub("v/", type=type(value), keep_unknown=False)
     assert view["k"] == value
     assert view.compare_and_set("k", value, value)
 

@@ -25,6 +25,7 @@ from replidict.errors import ReplidictError, brief
 from replidict.machine import commands as cmd
 from replidict.machine.codec import DEFAULT_CODEC, decode_key
 from replidict.node.raft_node import RaftNode
+from replidict.options import Seconds
 from replidict.status import Status
 from replidict.testing.simulator.loop import Loop, Trace, Violation
 from replidict.testing.simulator.machine import Machine
@@ -80,7 +81,7 @@ class SimulatedDict(ReplicatedDict[Any, Any]):
     barrier = wait_ready = members = add_peer = remove_peer = transfer_leadership = backup = close = _waits
 
     @override
-    def _catch_up(self, linearizable: bool, max_staleness: float | None, timeout: float | None) -> None:
+    def _catch_up(self, linearizable: bool, max_staleness: Seconds | None, timeout: Seconds | None) -> None:
         """Do nothing, because the copy is always recent enough: `ProgramDict` waits before it reads this dict, and
         `simulate` calls `check` only after all nodes have applied the same entries."""
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from replidict.operations.arguments import is_coroutine_function
-from replidict.options import Options
+from replidict.options import Options, Seconds, as_seconds
 from replidict.testing.simulator.loop import Violation
 from replidict.testing.simulator.machine import Machine, World
 from replidict.testing.simulator.network import SILENCE_TIMEOUT
@@ -288,7 +288,7 @@ def simulate(
     *,
     seed: int = 0,
     nodes: int = 3,
-    seconds: float = 60.0,
+    seconds: Seconds = 60.0,
     faults: Collection[str] = tuple(FAULTS),
     check: Callable[[list[Any]], object] | None = None,
 ) -> SimulationResult:
@@ -325,6 +325,7 @@ def simulate(
         ...     assert dicts[0]["visits"] >= 3
         >>> simulate(count, seed=7, check=check)  # doctest: +SKIP
     """
+    seconds = as_seconds(seconds)
     _check_arguments(workload, nodes, seconds, faults)
     with _quiet(), ExitStack() as end:
         if gc.isenabled():

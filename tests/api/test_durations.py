@@ -1,0 +1,128 @@
+"""`timedelta` in place of seconds, and `keep_ttl=`."""
+
+import asyncio
+import inspect
+import queue
+from datetime import timedelta
+
+import pytest
+
+import replidict
+from replidict import LockLost, Options, ReplicatedDict, aio, testing
+
+MINUTE, MOMENT = timedelta(minutes=1), timedelta(milliseconds=5)
+
+
+def test_a_timedelta_is_accepted_for_seconds(tmp_path):
+    options = Options(heartbeat=timedelta(milliseconds=50), durability="process")
+    assert options == Options(heartbeat=0.05, durability="process")
+    with ReplicatedDict(tmp_path / "d", timeout=MINUTE, options=options) as d:
+        d.set("set", 1, ttl=MINUTE, timeout=MINUTE)
+        d.set_many({"many": 1}, ttl=MINUTE)
+        d.increment("increment", ttl=MINUTE)
+        d.transact(lambda t: (t.set("t", 1, ttl=MINUTE), t.increment("u", ttl=MINUTE)), timeout=MINUTE)
+        assert d.setdefault("expire", 1) and d.expire("expire", MINUTE)
+        with d.lease(MINUTE) as lease, d.register("registered", 1, ttl=MINUTE), d.watch("none") as watch:
+            d.set("leased", 1, lease=lease)
+            assert all(0 < d.ttl(key) <= 61 for key in d) and len(d) == 8
+            assert watch.next(MOMENT) is None and d.get("set", max_staleness=MINUTE) == 1
+        with d.lock("l", ttl=MINUTE) as held, d.semaphore("s", 1, ttl=MINUTE):
+            assert not held.lost.wait(MOMENT) and not d.semaphore("s", 1).acquire(timeout=MOMENT)
+            with pytest.raises(ValueError, match="timeout=-1"):
+                d.lock("other").acquire(timeout=timedelta(seconds=-1))
+        jobs = d.queue("jobs/", ttl=MINUTE, time_limit=MINUTE)
+        jobs.put(1, delay=MOMENT)
+        jobs.get(timeout=MINUTE).give_back(MINUTE)
+        with pytest.raises(queue.Empty):
+            jobs.get(timeout=MOMENT)
+
+        async def coroutine(a):
+            await a.set("aio", 1, ttl=MINUTE, timeout=MINUTE)
+            await a.queue("more/").put(1)
+            lock = a.lock("l", ttl=MINUTE)
+            assert await lock.acquire(timeout=MINUTE)
+            await lock.release()
+            async with a.lease(MINUTE), a.queue("more/").get(timeout=MINUTE) as job:
+                assert not await job.wait_lost(MOMENT)
+
+        asyncio.run(coroutine(d.aio))
+        with pytest.raises(ValueError, match="ttl=0"):
+            d.set("k", 1, ttl=timedelta(0))
+
+
+def test_the_testing_helpers_accept_a_timedelta():
+    async def workload(a, *_):
+        await a.set("k", 1, timeout=MINUTE)
+
+    assert testing.simulate(workload, seed=1, seconds=timedelta(seconds=1), faults=()).seconds == 1
+    with testing.Cluster(1, timeout=MINUTE) as cluster:
+        cluster[0].set("k", 1, ttl=MINUTE)
+        cluster.clock.advance(2 * MINUTE)
+        assert "k" not in cluster[0]
+
+
+def test_no_public_method_is_annotated_to_take_only_a_float():
+    classes = {each for module in (replidict, aio, testing) for each in vars(module).values() if inspect.isclass(each)}
+    narrow = [
+        f"{kind.__name__}.{name}({argument})"
+        for kind in classes
+        for name, method in inspect.getmembers(kind, inspect.isfunction)
+        for argument, annotation in method.__annotations__.items()
+        if not name.startswith("_") and argument != "return" and annotation in ("float", "float | None")
+    ]
+    assert narrow == ["Clock.wait(timeout)"]  # only the package calls it
+
+
+WRITES = {
+    "set": lambda d, **more: d.set("k", 2, **more),
+    "set_if": lambda d, **more: d.set_if("k", 2, revision=d.versioned("k").revision, **more),
+    "replace": lambda d, **more: d.replace("k", 2, revision=d.versioned("k").revision, **more),
+    "compare_and_set": lambda d, **more: d.compare_and_set("k", 1.0, 2, **more),
+}
+
+
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_keep_ttl_keeps_the_deadline_or_the_lease(any_dict, write):
+    d = any_dict
+    d.set("k", 1, ttl=600)
+    assert write(d, keep_ttl=True) and d["k"] == 2 and 0 < d.ttl("k") <= 601
+    with d.lease(600) as lease:
+        d.set("k", 1, lease=lease)
+        assert asyncio.run(write(AsCoroutines(d), keep_ttl=True)) and d["k"] == 2
+    assert "k" not in d
+    d["k"] = 1
+    with d.lock("l") as held:
+        pass
+    with pytest.raises(LockLost):
+        write(d, keep_ttl=True, fence=held)
+    with pytest.raises(ValueError, match="leave out ttl="):
+        write(d, keep_ttl=True, ttl=5)
+    assert write(d, keep_ttl=True) and d.ttl("k") is None
+
+
+class AsCoroutines:
+    """The asyncio methods of a dict, except for `versioned`."""
+
+    def __init__(self, d):
+        self._aio, self.versioned = d.aio, d.versioned
+
+    def __getattr__(self, name):
+        return getattr(self._aio, name)
+
+
+def test_keep_ttl_leaves_the_conditions_alone(d):
+    revision = d.set("k", 1, keep_ttl=True)
+    assert not d.compare_and_set("k", 5, 2, keep_ttl=True) and not d.compare_and_set("absent", 1, 2, keep_ttl=True)
+    assert not d.replace("k", 2, revision=revision + 1, keep_ttl=True)
+    assert d.set_if("k", 2, revision=None, keep_ttl=True) is None and d.revision == revision
+
+
+def test_keep_ttl_in_a_transaction_follows_its_own_writes(d):
+    d.set_many({"kept": 1, "removed": 1, "replaced": 1}, ttl=600)
+    with d.transaction() as t:
+        del t["removed"]
+        t["replaced"] = 2
+        t.set("new", 2, ttl=600)
+        for key in ("kept", "removed", "replaced", "new"):
+            t.set(key, 3, keep_ttl=True)
+    assert set(d.values()) == {3} and [key for key in d if d.ttl(key)] == ["kept", "new"]

@@ -1,0 +1,238 @@
+"""Two versions of a class use the same records: `keep_unknown=`, renamed fields, and added ones."""
+
+import asyncio
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Literal
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pytest
+from pydantic import BaseModel, Field, model_validator
+from typing_extensions import TypedDict
+
+from replidict import DecodingError, EncodingError, TransactionConflict
+from replidict.testing import Cluster
+
+
+@dataclass(frozen=True)
+class Line:
+    name: str
+    count: int = 1
+
+
+class Order(BaseModel):
+    paid: bool = False
+    lines: list[Line] = []
+
+
+STORED = {"paid": False, "lines": [], "gift": "the lighthouse"}
+PAID = Order(paid=True)
+
+WRITES = {
+    "set": lambda view: view.set("k", PAID, ttl=600),
+    "keep_ttl": lambda view: view.set("k", PAID, keep_ttl=True),
+    "submit": lambda view: view.submit("k", PAID).result(),
+    "update": lambda view: view.update(k=PAID, new=PAID),
+    "set_many": lambda view: view.set_many({"k": PAID}, ttl=600),
+    "replace": lambda view: view.replace("k", PAID, revision=view.versioned("k").revision),
+    "set_if": lambda view: view.set_if("k", PAID, revision=view.versioned("k").revision),
+    "compare_and_set": lambda view: view.compare_and_set("k", Order(), PAID),
+    "transaction": lambda view: view.transact(lambda t: t.set("k", PAID)),
+    "coroutine": lambda view: asyncio.run(view.aio.set("k", PAID)),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_every_write_keeps_drops_or_warns(any_dict, write):
+    for keep_unknown in (True, False, None, None):
+        any_dict["orders/new/k"] = STORED
+        view = any_dict.sub("orders/", type=Order, keep_unknown=keep_unknown).sub("new/")
+        is_first = not any_dict._core.keyspace.warned
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            WRITES[write](view)
+        assert any_dict["orders/new/k"] == (STORED if keep_unknown else {"lines": []}) | {"paid": True}
+        told = [str(each.message) for each in caught]
+        assert len(told) == (keep_unknown is None and is_first)
+        assert all("'gift', which Order doesn't know. Pass keep_unknown=True" in text for text in told)
+    any_dict._core.keyspace.warned.clear()
+
+
+def test_a_condition_that_fails_stores_nothing(d):
+    revision = d.set("orders/k", STORED)
+    view = d.sub("orders/", type=Order, keep_unknown=True)
+    assert not view.replace("k", PAID, revision=revision + 1) and view.set_if("k", PAID, revision=None) is None
+    assert not view.compare_and_set("k", PAID, PAID) and not view.replace("absent", PAID, revision=revision)
+    assert d.revision == revision
+
+
+def test_only_keeping_makes_a_write_conflict(d):
+    def write(keep_unknown):
+        with d.transaction() as t:
+            t.sub("orders/", type=Order, keep_unknown=keep_unknown)["k"] = PAID
+            d["orders/k"] = STORED
+
+    write(None)
+    with pytest.raises(TransactionConflict):
+        write(True)
+
+
+def line(name, count=1, **more):
+    return {"name": name, "count": count, **more}
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+
+
+class Size(TypedDict):
+    width: int
+
+
+class Row(msgspec.Struct, array_like=True, tag="row"):
+    name: str
+
+
+class Renamed(BaseModel, validate_by_name=True):
+    comment: str = Field("", validation_alias="note")
+    labels: dict[str, str] = {}
+
+
+class Migrated(BaseModel):
+    comment: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_note(cls, data):
+        return data | {"comment": data["note"]} if "note" in data else data
+
+
+A, B = line("a", color="red"), line("b", color="blue")
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "value", "expected"),
+    [
+        (list[Line], [A, B], [Line("b"), Line("a")], [B, A]),
+        (list[Line], [A, B], [Line("b", 2)], [B | {"count": 2}]),
+        (list[Line], [A, B], [Line("c"), Line("a"), Line("b")], [line("c"), A, B]),
+        (tuple[Line, int], (A, 1), (Line("z", 9), 2), (line("z", 9, color="red"), 2)),
+        (frozenset[Line], [A, B], frozenset({Line("b")}), [B]),
+        (dict[str, Line], {"x": A, "y": B}, {"y": Line("b", 2)}, {"y": B | {"count": 2}}),
+        (dict[int, Line], {1: A, 2: B}, {2: Line("b")}, {2: B}),
+        (Line | None, A, None, None),
+        (Card | Cash, {"kind": "card", "number": 1}, Cash(), {"kind": "cash"}),
+        (Card | Cash, {"kind": "card", "number": 1}, Card(), {"kind": "card", "number": 1}),
+        (Size, {"width": 1, "height": 2}, {"width": 3}, {"width": 3, "height": 2}),
+        (Row, ["row", "a", 5], Row("b"), ["row", "b", 5]),
+        (Line, line(5, color="red"), Line("a"), A),
+        (Line, "no record", Line("a"), line("a")),
+        (Renamed, {"note": "old", "more": 1}, Renamed(comment="new"), {"comment": "new", "labels": {}, "more": 1}),
+        (Migrated, {"note": "old", "more": 1}, Migrated(comment="new"), {"comment": "new", "more": 1}),
+    ],
+)
+def test_unknown_fields_stay_with_their_object(d, kind, stored, value, expected):
+    d["v/k"] = stored
+    view = d.sub("v/", type=kind, keep_unknown=True)
+    view["k"] = value
+    assert d["v/k"] == expected and view["k"] == value
+
+
+def test_removing_what_the_class_knows_is_no_reason_to_warn(d):
+    for kind, first, second in [
+        (dict[str, Line], {"x": Line("a")}, {}),
+        (Order, Order(lines=[Line("a"), Line("b")]), Order(lines=[Line("b")])),
+        (Line | Card, Line("a"), Card()),
+    ]:
+        view = d.sub(f"{kind}/", type=kind)
+        view["k"] = first
+        view["k"] = second
+        assert view["k"] == second
+
+
+def test_a_class_that_forbids_unknown_fields_can_not_keep_them(d):
+    class Closed(BaseModel, extra="forbid"):
+        paid: bool
+
+    d["v/k"] = STORED
+    with pytest.raises(EncodingError, match="'v/k' can't keep the stored fields that Closed"):
+        d.sub("v/", type=Closed, keep_unknown=True)["k"] = Closed(paid=True)
+    assert d["v/k"] == STORED
+
+
+def test_two_versions_update_the_same_record_at_once():
+    """Each version counts in a field that the other doesn't know, with plain writes on different nodes."""
+    versions = [msgspec.defstruct("Counts", [(name, int, 0)]) for name in ("old", "new")]
+
+    def count(node, kind):
+        view = node.sub("counts/", type=kind, keep_unknown=True)
+        for _ in range(40):
+            view["k"] = kind(msgspec.structs.astuple(view.get("k", kind()))[0] + 1)
+
+    with Cluster(3, timeout=60) as cluster, ThreadPoolExecutor() as pool:
+        list(pool.map(count, cluster, versions))
+        assert cluster[2].get("counts/k", linearizable=True) == {"old": 40, "new": 40}
+
+
+def test_a_fields_own_name_beats_its_alias(d):
+    labels = {"note": "a", "comment": "b"}
+    d["v/k"] = [{"note": "old", "comment": "new", "labels": labels}, {"note": "only"}]
+    d["v/invalid"] = [{"note": None, "comment": "new"}]
+    view = d.sub("v/", type=list[Renamed])
+    assert view["k"] == [Renamed(comment="new", labels=labels), Renamed(comment="only")]
+    assert view["invalid"] == [Renamed(comment="new")]
+
+
+@dataclass
+class AsDataclass:
+    count: int
+    id: UUID = field(default_factory=uuid4)
+
+
+@attrs.frozen
+class AsAttrs:
+    count: int
+    id: UUID = attrs.Factory(uuid4)
+
+
+class AsModel(BaseModel, frozen=True):
+    count: int
+    id: UUID = Field(default_factory=uuid4)
+
+
+class AsStruct(msgspec.Struct, frozen=True):
+    count: int
+    id: UUID = msgspec.field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize("kind", [AsDataclass, AsAttrs, AsModel, AsStruct])
+def test_compare_and_set_ignores_what_a_factory_has_filled_in(d, kind):
+    d["v/k"] = [{"count": 1}]
+    view = d.sub("v/", type=list[kind])
+    assert not view.compare_and_set("k", [kind(count=2)], [])
+    assert view.compare_and_set("k", read := view["k"], read)
+    assert not view.compare_and_set("k", [kind(count=1)], []), "the id is stored now"
+
+
+def test_a_watch_that_resyncs_gets_past_a_repaired_value(any_dict):
+    lines = any_dict.sub("lines/", type=Line)
+    with lines.watch(resync=True) as watch:
+        before = watch.revision
+        any_dict["lines/k"] = {"name": 5}
+        for _ in range(2):
+            with pytest.raises(DecodingError, match="'lines/k'"):
+                watch.next(60)
+        assert before <= watch.revision < any_dict.revision
+        with lines.watch(snapshot=True, resync=True) as late:
+            lines["k"] = Line("a")
+            for change in (watch.next(60), late.next(60)):
+                assert (change.kind, change.events[0].value) == ("snapshot", Line("a"))
+        lines["k"] = Line("b")
+        assert watch.next(60).events[0][2:4] == (Line("b"), Line("a"))
