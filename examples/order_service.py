@@ -79,9 +79,9 @@ class Shop:
 
     def __init__(self, d: replidict.aio.AsyncDict[str, Any]) -> None:
         self.d = d
-        self.products = d.sub("products/", type=Product)
-        self.orders = d.sub("orders/", type=Order)
-        self.payments = d.queue("payments/", type=Payment, max_attempts=3, time_limit=60)
+        self.products = d.sub("products/", type=Product, exact=True, keep_unknown=True)
+        self.orders = d.sub("orders/", type=Order, exact=True, keep_unknown=True)
+        self.payments = d.queue("payments/", type=Payment, exact=True, max_attempts=3, time_limit=60)
 
 
 # -- the worker -------------------------------------------------------------------------------------------------------
