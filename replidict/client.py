@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -14,10 +15,12 @@ from typing import Any, Concatenate, NamedTuple, NoReturn, ParamSpec, Protocol, 
 
 from replidict import errors
 from replidict.errors import ClosedError, NotCommitted, OutcomeUnknown, ReadTimeout, ReplidictError, SecurityError
+from replidict.machine.codec import encode_key
 from replidict.options import MiB, Options
 from replidict.protocol import client_messages as msg
 from replidict.protocol.failures import unpack
 from replidict.protocol.peer_messages import encode
+from replidict.runtime.cancellation import interruptible
 from replidict.runtime.threads import CallInThread, clock
 from replidict.security import Security, is_loopback, split_address
 from replidict.storage.directory import RESERVE, private, spare_reserve, sync
@@ -68,7 +71,15 @@ class Client:
         client.request(GetRequest, key, linearizable=True).value
     """
 
-    def __init__(self, address: str, *, security: Security, timeout: float = 10.0, any_name: bool = False) -> None:
+    def __init__(
+        self,
+        address: str,
+        *,
+        security: Security,
+        timeout: float = 10.0,
+        any_name: bool = False,
+        at: Target | None = None,
+    ) -> None:
         """Connect to a node within `timeout` seconds. Requests have the same timeout, unless it is changed.
 
         If the host name has several IP addresses, they are tried in order. Use `security_for` to create `security`, as
@@ -76,6 +87,7 @@ class Client:
         wrong, or another `ReplidictError` if the address is invalid or no compatible node answers.
 
         With `any_name`, the node's certificate must be for the address that the node claims, instead of `address`.
+        With `at`, only that one of the name's IP addresses is tried.
         """
         self.address, self.timeout = address, timeout
         host, port = split_address(address)
@@ -91,18 +103,21 @@ class Client:
         """The node's feature level."""
         self.wrote = False
         """Whether this client may have sent a `WriteRequest`. It is set just before the first byte is sent."""
+        self.meanwhile: Callable[[], object] = lambda: None
+        """Called before each wait for an answer. A node that is working on a request sends pings, which end a wait."""
         self._security, self._any_name = security, any_name
         self._closed: ReplidictError | None = None
         self._ids = 0
         self._answers: deque[msg.Answer] = deque()
         deadline = clock() + timeout
         failed: ReplidictError = UnreachableError(f"no connection to {address} within {timeout:g} s")
-        targets = _targets(address, host, port, deadline)
+        targets = _targets(address, host, port, deadline) if at is None else [at]
         for tried, target in enumerate(targets):
             now = clock()
             try:
                 # leave time for the other addresses if this one does not answer
                 self._connect(target, now + (deadline - now) / (len(targets) - tried))
+                self._target = target
                 return
             except ReplidictError as error:
                 if isinstance(failed, UnreachableError):  # prefer the error of an address that answered
@@ -114,7 +129,8 @@ class Client:
             try:
                 self._socket = if_it_fails.enter_context(socket.socket(target[0], socket.SOCK_STREAM))
                 self._socket.settimeout(_left(deadline))
-                self._socket.connect(target[1])
+                with interruptible(self._socket):
+                    self._socket.connect(target[1])
                 connected(self._socket)  # raises if this socket is connected to itself
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._session = WireSession(
@@ -168,6 +184,16 @@ class Client:
                 yield cast(Result, reply)
         except GeneratorExit:
             self.close()
+
+    def is_current(self, seconds: float) -> bool:
+        """Whether the node completes a linearizable read in this time. One that is cut off or far behind doesn't. This
+        uses a connection of its own, so that it neither waits behind other answers nor disturbs them."""
+        try:
+            with Client(self.address, security=self._security, timeout=seconds, at=self._target) as client:
+                client.request(msg.GetRequest, encode_key(""), linearizable=True)
+        except ReplidictError as error:
+            return not isinstance(error, ReadTimeout | UnreachableError)
+        return True
 
     def download_backup(self, file: Path, show: Callable[[float], object] = lambda done: None) -> None:
         """Receive a backup into a new file, and sync it. `show` is called with the progress, from 0 to 1."""
@@ -239,11 +265,10 @@ class Client:
 
     def _next(self, request: msg.Request, deadline: float) -> msg.Answer:
         """Return the next answer to a request, or raise the error that it reports."""
-        silent_at = clock() + SILENCE
         while not self._answers:
+            self.meanwhile()
             try:
-                self._receive(min(deadline, silent_at))
-                silent_at = clock() + SILENCE
+                self._receive(min(deadline, clock() + SILENCE))
             except TimeoutError:
                 self._give_up(request, "nothing was heard in time", OutcomeUnknown, ReadTimeout)
             except (OSError, WireError) as error:
@@ -281,7 +306,8 @@ class Client:
         `WireError` if the node sent an error or invalid data.
         """
         self._socket.settimeout(0 if deadline is None else _left(deadline))
-        data = self._socket.recv(READ_BYTES)
+        with interruptible(self._socket):
+            data = self._socket.recv(READ_BYTES)
         if not data:
             raise ConnectionResetError("the other side closed it")
         try:
@@ -320,10 +346,64 @@ def _targets(address: str, host: str, port: int, deadline: float) -> list[Target
         raise UnreachableError(f"no connection to {address}: {error}") from error
 
 
+# -- choosing a node --------------------------------------------------------------------------------------------------
+
+
+CURRENT_WITHIN = 1.0
+"""How long a node may take to show that it is current, in seconds."""
+
+
+def first_current(addresses: list[str], security: Security, timeout: float) -> Client:
+    """Return a client of the first node that is current or, if there is none, of the first that answers. The machines
+    behind these addresses are tried in order, for about `timeout` seconds in total. Raises the errors of `Client`."""
+    deadline = clock() + timeout
+    failed: list[ReplidictError] = []
+    hosts = _hosts(addresses, timeout / len(addresses), failed)
+    fallback: Client | None = None
+    for tried, (address, target) in enumerate(hosts):
+        left = max(deadline - clock(), 0.0) / (len(hosts) - tried)  # leave time for the others
+        try:
+            client = Client(address, security=security, timeout=left if len(hosts) > 1 else timeout, at=target)
+        except ReplidictError as error:
+            failed.append(error)
+            continue
+        client.timeout = timeout
+        if (fallback is None and tried == len(hosts) - 1) or client.is_current(min(CURRENT_WITHIN, left)):
+            if fallback is not None:
+                fallback.close()
+            return client
+        if fallback is None:
+            fallback = client
+        else:
+            client.close()
+    if fallback is not None:
+        return fallback
+    answered = (error for error in failed if not isinstance(error, UnreachableError))
+    raise next(answered, UnreachableError("; ".join(dict.fromkeys(map(str, failed)))))
+
+
+def _hosts(addresses: list[str], seconds: float, failed: list[ReplidictError]) -> list[tuple[str, Target | None]]:
+    """Return the machines behind these addresses. Each lookup may take `seconds`, and adds any error to `failed`."""
+    hosts: list[tuple[str, Target | None]] = []
+    for address in addresses:
+        host, port = split_address(address)
+        try:
+            targets = [None] if numeric(host, port) else _targets(address, host, port, clock() + seconds)
+        except UnreachableError as error:
+            failed.append(error)
+        else:
+            hosts += [(address, target) for target in targets]
+    return hosts
+
+
 # -- watch failover ---------------------------------------------------------------------------------------------------
 #
-# Watches a cluster as a client, and switches to another node when the connection is lost.
+# Watches a cluster as a client, and switches to another node when the connection is lost, or when its
+# node is not current and another one is.
 
+
+CHECK_EVERY = 3.0
+"""How often a watch checks that its node is current, in seconds."""
 
 PAUSE = 0.2
 """How long to wait before trying all nodes again if none could be reached, in seconds."""
@@ -349,42 +429,81 @@ def follow(
 
     `connect()` returns a client for the first node, and `connect(address)` one for another node. If the connection is
     lost, the watch continues without a gap on any member that can be reached within the client's timeout, and `moved`
-    is called with the reason and the new address.
+    is called with the reason and the new address. The same happens if the node is cut off or far behind.
 
     Raises `HistoryLost` if the node no longer has the next changes. If reconnecting fails, raises `SecurityError` if
     any member rejected the credentials, and `UnreachableError` otherwise. If the first call to `connect` fails, its
     error is raised.
     """
     client = connect()
+    given, cluster_id = client.address, client.cluster_id
     members: list[str] = []
+    check_at = clock() + CHECK_EVERY
+
+    def connect_to(address: str) -> Client:
+        found = connect(address)
+        if address != given and found.cluster_id != cluster_id:  # a learned address may mean another machine here
+            found.close()
+            raise UnreachableError(f"{address} belongs to another cluster")
+        return found
+
+    def check() -> None:
+        nonlocal check_at
+        if members and clock() >= check_at:
+            if not client.is_current(2 * CURRENT_WITHIN) and (better := _current_one(connect_to, members)):
+                raise _BetterNode(better)
+            check_at = clock() + CHECK_EVERY
+
     while True:
         with client:
             try:
                 members = _others(client, members)
                 some: list[msg.EncodedEvent] = []
+                client.meanwhile = check
                 for part in client.stream(msg.WatchRequest, key, prefix, after):
                     some += part.events
                     if part.last:
                         after = part.revision
                         yield Seen(after, some)
                         some = []
+            except _BetterNode as found:
+                why, following = f"{client.address} is cut off from its cluster, or far behind it", found.client
             except ReplidictError as error:
                 if not client.lost:
                     raise
-                why = error
-        client = _reconnect(connect, [*members, client.address], client.timeout, why)
-        moved(str(why), client.address)
+                nodes = list(dict.fromkeys([*members, client.address, given]))
+                why, following = str(error), _reconnect(connect_to, nodes, client.timeout, error)
+        client, check_at = following, clock() + CHECK_EVERY
+        moved(why, client.address)
+
+
+class _BetterNode(Exception):
+    """Ends the watch on one node, because another is current."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+
+
+def _current_one(connect: Callable[[str], Client], nodes: list[str]) -> Client | None:
+    for node in nodes:
+        with suppress(ReplidictError):
+            if (client := connect(node)).is_current(CURRENT_WITHIN):
+                return client
+            client.close()
+    return None
 
 
 def _others(client: Client, known: list[str]) -> list[str]:
-    """Return the addresses of all other members. If the node can't list them at the moment, return `known`."""
+    """Return the addresses of all other members in random order, or `known` if the node can't list them now."""
     try:
         found = client.request(msg.GetMembersRequest).members
     except ReplidictError:
         if client.lost:
             raise
         return known
-    return [member.address for member in found if ":" in member.address and member.address != client.address]
+    own = client.address, client.node_address
+    others = [member.address for member in found if ":" in member.address and member.address not in own]
+    return random.sample(others, len(others))
 
 
 def _reconnect(connect: Callable[..., Client], nodes: list[str], timeout: float, why: ReplidictError) -> Client:

@@ -944,7 +944,7 @@ class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
     async def _open(self) -> AsyncDict[Any, Any]:
         opened: list[ReplicatedDict[Any, Any]] = []
         try:
-            await in_thread(lambda: opened.append(self._make()))
+            await in_thread(lambda: opened.append(self._make()), cancellable=True)
             a = opened[0].aio
             # Plain reads can't await the copy of a shared dict, so load it now. If that fails, later calls report why.
             with suppress(ReplidictError):
@@ -969,7 +969,8 @@ class Opening(AbstractAsyncContextManager[AsyncDict[Any, Any]]):
 def connect(*args: Any, **arguments: Any) -> Opening:
     """Use a cluster over the network, without becoming a member: `a = await replidict.aio.connect(addresses, ...)`.
 
-    The result can also be used with `async with`, like that of `open`. Connecting doesn't block the event loop.
+    The result can also be used with `async with`, like that of `open`. Connecting doesn't block the event loop,
+    and can be cancelled.
 
     Args:
         args: The addresses, as for `ReplicatedDict.connect`.

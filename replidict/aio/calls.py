@@ -15,17 +15,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from typing_extensions import override
 
 from replidict.copy.waiting import Returned
+from replidict.runtime.cancellation import Cancellation
 from replidict.runtime.threads import OWN_THREADS, clock
 
 
-async def in_thread(function: Callable[[], Returned]) -> Returned:
+async def in_thread(function: Callable[[], Returned], *, cancellable: bool = False) -> Returned:
     """Run a blocking function in a dedicated thread, and return its result. A cancelled call waits until the thread
-    has finished."""
+    has finished. If the function is `cancellable`, it is told to give up (see `runtime.cancellation`)."""
     outcome: Future[Returned] = Future()
+    cancellation = Cancellation()
 
     def run() -> None:
         try:
-            outcome.set_result(function())
+            outcome.set_result(cancellation.run(function))
         except BaseException as error:  # noqa: BLE001 -- the caller of `in_thread` handles it
             outcome.set_exception(error)
 
@@ -34,15 +36,18 @@ async def in_thread(function: Callable[[], Returned]) -> Returned:
     threading.Thread(target=run, name=f"{OWN_THREADS}aio", daemon=True).start()
     over: asyncio.Future[Returned] = asyncio.wrap_future(outcome)
     try:
-        await ended(over)
+        await ended(over, on_cancel=cancellation.request if cancellable else None)
     except CancelledError:
         over.exception()  # otherwise asyncio logs that the exception was never retrieved
         raise
     return over.result()
 
 
-async def ended(future: asyncio.Future[Any], seconds: float | None = None) -> None:
-    """Wait until a future is done, for at most `seconds`. Cancelling the caller does not end the wait.
+async def ended(
+    future: asyncio.Future[Any], seconds: float | None = None, *, on_cancel: Callable[[], object] | None = None
+) -> None:
+    """Wait until a future is done, for at most `seconds`. Cancelling the caller does not end the wait, but
+    calls `on_cancel`.
 
     If the caller was cancelled, `CancelledError` is raised after the wait, so that the work does not outlive its
     caller.
@@ -58,6 +63,8 @@ async def ended(future: asyncio.Future[Any], seconds: float | None = None) -> No
                 await asyncio.wait([future], timeout=left)
         except CancelledError as error:
             cancelled = error
+            if on_cancel is not None:
+                on_cancel()
     if cancelled is not None:
         raise cancelled
 

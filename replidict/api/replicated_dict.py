@@ -258,15 +258,16 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
 
         This process needs no directory and no port. It keeps a copy of the whole dict in memory, so plain reads need no
         network, and it has all the methods of a member. It learns the addresses of the other members, and fails over
-        to one of them if its node dies, hangs or is cut off from the majority. Its copy never goes back, its writes are
-        applied only once, and its locks, leases and watches carry on.
+        to one of them if its node dies, hangs, falls behind or is cut off from the majority. Its copy never goes back,
+        its writes are applied only once, and its locks, leases and watches carry on.
 
-        The method returns once the copy is loaded. Child processes that `os.fork` creates can use the dict, too. Each
-        makes a connection of its own.
+        The method returns once it has loaded the copy of a node that is up to date. If it finds none, it logs a warning
+        and uses an older copy. Child processes that `os.fork` creates can use the dict, too. Each makes a connection
+        of its own.
 
         Args:
-            addresses: The addresses of one or more members, as a list or as "host:port,host:port". They are tried in
-                this order.
+            addresses: The addresses of one or more members, as a list or as "host:port,host:port". A name may stand
+                for several machines. They are tried in random order, so that processes spread over the members.
             timeout: The time limit for reaching a node, and the default timeout of the dict's methods, in seconds.
             tls: This process's certificate, which may be for any name, and the cluster's CA.
             secret: The cluster's secret.
@@ -275,8 +276,8 @@ class ReplicatedDict(MutableMapping[K, V], Reversible[K], Generic[K, V]):
             options: Limits for this process's writes and its history of changes. The nodes have their own options.
 
         Returns:
-            The dict. If the cluster is later restored, recovered, or wiped and founded again, the dict stops, and its
-            methods raise `StorageError`.
+            The dict. If the cluster is later restored, recovered, rolled back, or wiped and founded again, the dict
+            stops, and its methods raise `StorageError`.
 
         Raises:
             ValueError: An argument is invalid.

@@ -55,6 +55,7 @@ _WORDS: dict[type[cmd.Operation | cmd.Write], str] = {
     cmd.BreakLock: "break_lock {name} of token {token}",
     cmd.CancelJob: "cancel job {number} of {prefix}",
     cmd.Clear: "clear",
+    cmd.CloseSession: "close session {session}",
     cmd.CompareAndSet: "compare_and_set {key} from {expected} = {value}",
     cmd.Delete: "delete {key}",
     cmd.DeletePrefix: "clear {prefix}",
@@ -95,7 +96,7 @@ def described(command: bytes) -> str:
     except ValueError:
         return "a command unknown to this release: upgrade replidict"
     match decoded:
-        case cmd.NoOp():
+        case cmd.NoOp() | cmd.BeginTerm():
             return "a leader begins its term"
         case cmd.OpenSession():
             return "a session begins"

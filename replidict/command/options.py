@@ -15,14 +15,13 @@ from typing import Any, TypedDict
 import click
 from typing_extensions import override
 
-from replidict.client import Client, UnreachableError
+from replidict.client import Client, first_current
 from replidict.command.output import Failure, require_stdout
 from replidict.errors import OutcomeUnknown, ReplidictError, SecurityError
 from replidict.protocol import client_messages as msg
 from replidict.protocol.client_messages import TIMEOUT_MAX
 from replidict.runtime.paths import expand_home
-from replidict.runtime.threads import clock
-from replidict.security import TLS, Security, byte_order_mark_in, is_loopback, member_of, security_for, split_address
+from replidict.security import TLS, byte_order_mark_in, is_loopback, member_of, security_for, split_address
 
 
 class _Path(click.Path):
@@ -197,28 +196,11 @@ def reaching(command: Callable[..., None]) -> Callable[..., None]:
                 # Reload the certificates: they may have been replaced during a long `watch`. Don't use
                 # `read_certificates`, which requires a node name that a client certificate may lack.
                 security = replace(security)
-            return _first_of(nodes if to is None else [to], security, timeout)
+            return first_current(nodes if to is None else [to], security, timeout)
 
         command(connect=connect, **rest)
 
     return wrapped
-
-
-def _first_of(nodes: list[str], security: Security, timeout: float) -> Client:
-    """Return a client connected to the first node that answers. The nodes are tried in order, for at most `timeout`
-    seconds in total. Raises the same errors as `Client`."""
-    deadline = clock() + timeout
-    failed: list[str] = []
-    for node in nodes:
-        left = max(deadline - clock(), 0.0) / (len(nodes) - len(failed))  # leave time for the other nodes
-        try:
-            client = Client(node, security=security, timeout=left if len(nodes) > 1 else timeout)
-        except UnreachableError as error:
-            failed.append(str(error))
-        else:
-            client.timeout = timeout
-            return client
-    raise UnreachableError("; ".join(failed))
 
 
 def asking(command: Callable[..., None]) -> Callable[..., None]:

@@ -17,6 +17,8 @@ Rules:
 6. A process takes its lease ids from a random range. So when a node is restarted, it recognizes the leases of its
    previous process, and ends them at once.
 7. If a lease in use expires, that is logged. If a pause of this process is the cause, the log and the errors say so.
+8. A renewal and its answer may be stuck behind large values on their way to and from the node's process. So if the
+   answer is overdue, the node is also asked to renew the leases itself. A repeated renewal does no harm.
 """
 
 from __future__ import annotations
@@ -41,6 +43,9 @@ logger = Logger(__name__)
 
 RENEW_AFTER = 1 / 3
 """The fraction of its ttl after which a lease is renewed."""
+
+OVERDUE_AFTER = 0.1
+"""The fraction of its ttl after which the renewal of a lease is overdue (rule 8)."""
 
 REPEATED = (OutcomeUnknown, EncodingError)
 """Releasing a lock or lease is retried after these errors. `EncodingError` means that the batch was too large."""
@@ -116,6 +121,9 @@ class HeldLeases:
         self._lost_to_pause = -inf, ""  # when a lease was last lost because of a pause, and the reason
         self._closing = False
         self._renewing = False
+        self.renew_directly: Callable[[list[int], float], None] | None = None
+        """If the node is in another process: asks it to renew leases, at the given time (rule 8)."""
+        self._asked_at = -inf  # when a renewal was last sent, either way
         self.due = inf
         """The time at which `step` must be called next. If `changed` is set, it must be called at once."""
         self.changed = False
@@ -285,22 +293,16 @@ class HeldLeases:
             done()  # the node has stopped
 
     def end_all(self, seconds: float) -> None:
-        """Revoke all leases when the dict is closed. Waits up to `seconds` for the revocation to be applied.
-
-        Even with no leases, a command is sent if the cluster still stores a large result that only this process can
-        acknowledge.
-        """
+        """Revoke all leases when the dict is closed. Waits up to `seconds` for the revocation to be applied."""
         # Ending the leases makes calls that are waiting for locks fail. If the program is exiting, don't let daemon
         # threads print tracebacks for these errors.
         end_daemons_quietly()
         self._closing = True
-        leases = list(self._held.values())
-        if not leases and not self._proposals.keeps_large_result:
-            return
-        self.stop("the dict was closed")
-        done = Latch()
-        self.end([lease.id for lease in leases], done.set)
-        done.wait(seconds)
+        if leases := list(self._held):
+            self.stop("the dict was closed")
+            done = Latch()
+            self.end(leases, done.set)
+            done.wait(seconds)
 
     # -- node's thread -------------------------------------------------------------------------------------------------
 
@@ -329,8 +331,24 @@ class HeldLeases:
         if renewal <= now and not self._renewing:
             self._renew(living, now)
         if self._renewing:
-            renewal = inf
+            renewal = self._hurry(living, renewal, now)
         self.due = min([renewal, *(lease.until for lease in granted if now < lease.until)])
+
+    def _hurry(self, leases: list[HeldLease], renewal: float, now: float) -> float:
+        """Have the node renew the leases if their `renewal` is overdue (rule 8). Returns when to check again."""
+        if self.renew_directly is None or not leases:
+            return inf
+        patience = OVERDUE_AFTER * min(lease.ttl for lease in leases)
+        if now >= max(renewal, self._asked_at + patience):
+            self._asked_at = now
+            self.renew_directly([lease.id for lease in leases], now)
+        return max(renewal, self._asked_at + patience)
+
+    def on_renewed(self, leases: list[int], sent: float) -> None:
+        """Extend the leases that the node has renewed itself. `sent` is the time at which it was asked to."""
+        for number in leases:
+            if (lease := self._held.get(number)) is not None:
+                self.acknowledged(lease, sent)
 
     def _renew(self, leases: list[HeldLease], sent: float) -> None:
         def answered() -> None:
@@ -340,7 +358,7 @@ class HeldLeases:
                 for lease in leases:
                     self.acknowledged(lease, sent)
 
-        self._renewing = True
+        self._renewing, self._asked_at = True, sent
         write = Write(cmd.RenewLeases([lease.id for lease in leases]), 16 * len(leases), answered)
         # Jump the queue, or a backlog of writes could delay the renewal too long. This is safe because a renewal only
         # extends leases that the cluster has already granted.

@@ -19,12 +19,14 @@ Rules:
    to rise or is refused.
 8. Each batch acknowledges the results of earlier ones, so that all nodes can delete them. If no write follows a large
    result, an empty batch acknowledges it.
+9. A process closes its session when it ends, so that no node keeps its last results.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import count
 from typing import get_args
@@ -49,6 +51,7 @@ from replidict.machine.codec import LABEL, LARGE, encode_large
 from replidict.machine.custom_codec import LABEL_LEVEL, without_labels
 from replidict.machine.outcomes import BatchApplied, Outcome, Refusal, SessionOpened
 from replidict.options import Options
+from replidict.runtime.threads import Latch
 
 WINDOW = 4
 """The maximum number of batches in flight."""
@@ -135,8 +138,8 @@ class _Batch(msgspec.Struct, eq=False):
 
 
 class Proposals:
-    """The writes of one process. Any thread may use `submit`, `give_up`, `detach`, `expire`, `busy`, `doubt` and
-    `settled`. The rest is for the node's thread."""
+    """The writes of one process. Any thread may use `submit`, `give_up`, `detach`, `expire`, `close_session`,
+    `busy`, `doubt` and `settled`. The rest is for the node's thread."""
 
     def __init__(
         self, consensus: Consensus, options: Options, wake: Callable[[], None], level: Level, statistics: Statistics
@@ -151,6 +154,7 @@ class Proposals:
         self._session: int | None = None
         self._nonce: bytes | None = None
         self._unacknowledged: list[cmd.Result] = []  # the results that have arrived since the last batch was made
+        self._had_values = False  # whether any result has contained a value
         self._snapshots = 0
         self._failure: ReplidictError | None = None
         self.waiting = False
@@ -217,6 +221,22 @@ class Proposals:
     def expire(self, write: Write, seconds: float) -> None:
         """Have the node give up on a write, as in `give_up`, if it is not answered within `seconds`."""
         heappush(self._left, (self._consensus.clock() + seconds, next(self._leaving), write))
+
+    def close_session(self, seconds: float, *, always: bool) -> None:
+        """Close this process's session, and wait up to `seconds` for that (rule 9). Without `always`, this is worth a
+        write only if results with values may be left. Below the level for that, a large result is acknowledged."""
+        session = self._session
+        operation: cmd.Operation
+        if session is not None and self._level.current >= cmd.CloseSession.level and (always or self._had_values):
+            operation = cmd.CloseSession(session)
+        elif self.keeps_large_result:
+            operation = cmd.EndLeases([])
+        else:
+            return
+        done = Latch()
+        with suppress(ReplidictError):  # raised if the node has stopped
+            self.submit(Write(operation, 16, done.set), is_call=False)
+            done.wait(seconds)
 
     @property
     def busy(self) -> bool:
@@ -442,6 +462,7 @@ class Proposals:
             if batch.writes:
                 self._statistics.count(len(batch.writes), batch.writes[0].since)
             self._unacknowledged += results
+            self._had_values = self._had_values or not {bytes, list}.isdisjoint(map(type, results))
             for write, result in zip(batch.writes, results, strict=False):
                 write.result, write.answered = result, True
                 write.done()

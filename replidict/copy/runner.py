@@ -27,7 +27,7 @@ from replidict.errors import ClosedError, ReplidictError
 from replidict.runtime import watchdog
 from replidict.runtime.fork_hooks import at_end_of_child, before_threads, in_forked_child
 from replidict.runtime.logging_thread import Logger, LogWriter
-from replidict.runtime.threads import OWN_THREADS, HelperThread, RegularWork, in_own_thread, start_program_thread
+from replidict.runtime.threads import OWN_THREADS, HelperThread, RegularWork, clock, in_own_thread, start_program_thread
 
 logger = Logger(__name__)
 
@@ -85,6 +85,9 @@ class ThreadRunner:
 
     exit_order: ClassVar[int]
     """When the interpreter exits, runners with lower numbers are closed first."""
+
+    always_closes_session: ClassVar[bool] = False
+    """Whether to close even a session that stores no values. That is for processes that come and go in numbers."""
 
     def __init__(self, name: str) -> None:
         """`name` identifies the dict in errors and warnings."""
@@ -198,8 +201,10 @@ class ThreadRunner:
         return not in_own_thread()
 
     def _revoke(self, seconds: float) -> None:
-        """Revoke this process's leases, and wait up to `seconds` for that."""
+        """Revoke this process's leases and close its session, and wait up to `seconds` for that."""
+        deadline = clock() + seconds
         self.copy.leases.end_all(seconds)
+        self.copy.proposals.close_session(deadline - clock(), always=self.always_closes_session)
 
     def _close_later(self) -> None:
         self.closes_later = True

@@ -595,6 +595,13 @@ class BreakLock(_Operation, frozen=True, tag=19):
     token: int
 
 
+class CloseSession(_Operation, frozen=True, tag=64):
+    """Forget a session and its results, because its process has ended. Result: whether it was open."""
+
+    level = 5
+    session: int
+
+
 Operation: TypeAlias = (
     Put
     | Add
@@ -634,6 +641,7 @@ Operation: TypeAlias = (
     | RetryJob
     | CancelJob
     | DestroyEntries
+    | CloseSession
 )
 
 Result: TypeAlias = bool | int | bytes | list[bytes] | str | None
@@ -647,6 +655,12 @@ class _Command(msgspec.Struct, frozen=True, array_like=True):
 
 class NoOp(_Command, frozen=True, tag=1):
     """The first entry of each leader's term (Raft 8)."""
+
+
+class BeginTerm(_Command, frozen=True, tag=9):
+    """Takes the place of `NoOp` from level 5 on, and gives the term an id (see `term_ids`)."""
+
+    term_id: str
 
 
 class OpenSession(_Command, frozen=True, tag=2):
@@ -722,7 +736,7 @@ def autopilot_of(configuration: Configuration) -> AutopilotState | None:
 
 
 Command: TypeAlias = (
-    NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch | AutopilotConfiguration
+    NoOp | OpenSession | Batch | Configuration | RaiseLevel | Tick | TimedBatch | AutopilotConfiguration | BeginTerm
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -755,6 +769,9 @@ def decode_at(index: int, data: bytes) -> Command:
 
 
 NO_OP = encode(NoOp())
+
+BEGIN_TERM_LEVEL = 5
+"""The feature level that `BeginTerm` needs."""
 
 
 CONFIGURATIONS, TIMED = (b"\x04", b"\x08"), b"\x07"

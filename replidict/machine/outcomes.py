@@ -51,10 +51,15 @@ Outcome: TypeAlias = SessionOpened | BatchApplied | None
 # that the process may still ask for.
 
 
-MAX_SESSIONS = 1024
-"""The maximum number of sessions. Each process has one. When there are more, the least recently used one is closed.
-Sessions have no timeout, because the leader would then have to append a `Tick` regularly, even if nothing else has a
-deadline."""
+MAX_SESSIONS = 16 * 1025
+"""The maximum number of sessions. Each process that writes has one, so this covers 16 members, each with 512 connected
+and 512 attached processes. When there are more, the least recently used one is closed. Sessions have no timeout,
+because the leader would then have to append a `Tick` regularly, even if nothing else has a deadline."""
+
+
+def max_sessions(level: int) -> int:
+    """Return the maximum number of sessions at a feature level. All nodes must agree on it."""
+    return MAX_SESSIONS if level >= 5 else min(MAX_SESSIONS, 1024)
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True):

@@ -23,7 +23,7 @@ import msgspec
 
 from replidict.errors import LeaseLost, StorageError
 from replidict.machine import commands as cmd
-from replidict.machine import outcomes, queue_operations
+from replidict.machine import outcomes, queue_operations, term_ids
 from replidict.machine.codec import Codec, FaithfulCodec, is_portable
 from replidict.machine.coordination import PIECE
 from replidict.machine.custom_codec import LABEL_LEVEL
@@ -82,6 +82,7 @@ class StateMachine(KeyMap):
     def __init__(self, codec: Codec, max_clear_events: int = MAX_CLEAR_EVENTS) -> None:
         super().__init__(max_clear_events)
         self.sessions: dict[int, Session] = {}
+        self.term_ids = term_ids.TermIds()
         self.level = 1
         self.system_rows: dict[str, bytes] = {}
         """The clock, leases, locks, queues and feature level, as named rows. `take_changes` updates them."""
@@ -106,6 +107,7 @@ class StateMachine(KeyMap):
         self._load_keys(state.items, state.revision, state.next_position)
         self.sessions, self.system_rows = state.sessions, state.system_rows
         self.level = _LEVEL.decode(self.system_rows["level"]) if "level" in self.system_rows else 1
+        self.term_ids = term_ids.TermIds(self.system_rows.get(term_ids.ROW))
         self._fully_labelled = "fully_labelled" in self.system_rows
         self.coordination.use_level(self.level)
         self.coordination.load(self.system_rows, self.items)
@@ -181,11 +183,11 @@ class StateMachine(KeyMap):
                     outcome = BatchApplied(batch.session, batch.sequence, self._apply_batch(index, batch))
                 case cmd.OpenSession(nonce):
                     self.sessions[index] = self._changes.sessions[index] = Session(0, index, ())
-                    while len(self.sessions) > outcomes.MAX_SESSIONS:
-                        oldest = next(iter(self.sessions))
-                        del self.sessions[oldest]
-                        self._changes.sessions[oldest] = None
+                    while len(self.sessions) > outcomes.max_sessions(self.level):
+                        self._close_session(next(iter(self.sessions)))
                     outcome = SessionOpened(nonce, index)
+                case cmd.BeginTerm(term_id):
+                    self._changes.system_rows[term_ids.ROW] = self.term_ids.begin(index, term_id)
                 case cmd.RaiseLevel(level, identity):
                     self._raise_level(level, identity)
                 case cmd.Tick() as tick:
@@ -267,11 +269,19 @@ class StateMachine(KeyMap):
             results = together or [*map(self._perform, operations)]
         if self.coordination.queues.series and not queue_operations.OF_SERIES.issuperset(map(type, operations)):
             queue_operations.adopt_new(self, rows[done:] if rows is self._changes.rows else self._changes.rows)
+        if batch.session not in self.sessions:  # the batch has closed it
+            return results
         unread = [reply for reply in session.replies if reply[0] > batch.acknowledged]
         session = Session(batch.sequence, index, (*unread, (batch.sequence, results)))
         del self.sessions[batch.session]  # move it to the end, because the dict is sorted by last use
         self.sessions[batch.session] = self._changes.sessions[batch.session] = session
         return results
+
+    def _close_session(self, session: int) -> bool:
+        if self.sessions.pop(session, None) is None:
+            return False
+        self._changes.sessions[session] = None
+        return True
 
     def _perform_with_overdue(self, operations: list[cmd.Operation]) -> list[cmd.Result]:
         """Perform operations while keys may be overdue. Those that an operation names expire first."""
@@ -465,6 +475,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.Expiring: StateMachine._expiring,
     cmd.Fenced: StateMachine._fenced,
     cmd.Expire: StateMachine._expire,
+    cmd.CloseSession: lambda self, op: self._close_session(op.session),
     cmd.OpenLease: lambda self, op: self.coordination.leases.grant(op.lease, op.ttl_ms),
     cmd.RenewLeases: lambda self, op: sum(map(self.coordination.leases.renew, op.leases)),
     cmd.EndLeases: lambda self, op: self.coordination.end_leases(op),

@@ -26,6 +26,9 @@ from replidict.status import Member, Status
 
 VERSION = 1
 
+ROLLED_BACK = "Its directories may have been replaced with older copies. Close this dict, and open or connect it again"
+"""The end of the error for a process whose copy has entries that its cluster has lost."""
+
 
 class _AttachMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all messages."""
@@ -99,6 +102,8 @@ class Attach(_AttachMessage, frozen=True, tag=1):
     again on first use."""
     level: int | None = None
     """The highest feature level that the process supports. Releases before 0.5.0 don't send it."""
+    term_id: str | None = None
+    """The id of the term of the entry `applied` (see `machine.term_ids`). None before release 0.5.0."""
 
 
 class Forward(_AttachMessage, frozen=True, tag=2):
@@ -182,6 +187,8 @@ class Connect(_AttachMessage, frozen=True, tag=11):
     """As in `Ping`."""
     level: int | None = None
     """As in `Attach`."""
+    term_id: str | None = None
+    """As in `Attach`."""
 
 
 class Ping(_AttachMessage, frozen=True, tag=12):
@@ -189,6 +196,14 @@ class Ping(_AttachMessage, frozen=True, tag=12):
 
     sent: float
     """When this message was sent, on the process's own clock."""
+
+
+class Renew(_AttachMessage, frozen=True, tag=14):
+    """Asks the node to renew leases in its own session. Answer: `Renewed`, unless that fails."""
+
+    sent: float
+    """As in `Ping`."""
+    leases: list[int]
 
 
 class Convert(_AttachMessage, frozen=True):
@@ -215,8 +230,10 @@ class Discovered(_AttachMessage, frozen=True):
 
 
 Request = ChangeMembers | GetMembers | MakeBackup
-FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec | OfferDiscover
-FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report
+FromAttached = Attach | Forward | AskIndex | Request | Report | Leave | GiveWay | OfferCodec | OfferDiscover | Renew
+FromConnected = Connect | Ping | Forward | AskIndex | ChangeMembers | GetMembers | Report | Renew
+Urgent = Ping | AskIndex | Renew
+"""A connected process may also send these on a side connection, which has no `Connect`."""
 
 
 class Attached(_AttachMessage, frozen=True, tag=1):
@@ -296,6 +313,8 @@ class NodeStatus(_AttachMessage, frozen=True, tag=6):
     already be hidden from readers."""
     frees_room: bool = False
     """Whether the node is still deleting the rows of removed keys."""
+    serves_urgent: bool = False
+    """Whether the node understands `Renew` and side connections, which those before release 0.5.0 don't."""
 
 
 class Reply(_AttachMessage, frozen=True, tag=7):
@@ -341,9 +360,19 @@ class Pong(_AttachMessage, frozen=True, tag=10):
     age: float
     """A copy that has applied the log up to `index` includes every write that was acknowledged at least this many
     seconds before the node made this message."""
+    applied: int | None = None
+    """The index of the last entry that the node has applied. None before release 0.5.0."""
 
 
-ToCopy = AttachRefused | StateHeader | Rows | Entries | NodeStatus | Reply
+class Renewed(_AttachMessage, frozen=True, tag=11):
+    """The answer to `Renew`: these leases were renewed after the time `echo` on the process's clock."""
+
+    echo: float
+    leases: list[int]
+
+
+ForCopy = StateHeader | Rows | Entries | NodeStatus | Reply | Renewed
+ToCopy = AttachRefused | ForCopy
 ToConnected = ToCopy | Connected | Pong
 FromNode = ToCopy | Attached | Logged
 

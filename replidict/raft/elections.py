@@ -46,11 +46,16 @@ class Elections:
     """Runs leader elections. Only this class changes the role, term and vote."""
 
     def __init__(
-        self, state: RaftState, outbox: Outbox, log: ReplicatedLog, on_role_change: Callable[[], None]
+        self,
+        state: RaftState,
+        outbox: Outbox,
+        log: ReplicatedLog,
+        on_role_change: Callable[[], None],
+        level: Callable[[], int] = lambda: 1,
     ) -> None:
-        """`on_role_change` is called after each change of this node's role."""
+        """`on_role_change` is called after each change of this node's role. `level` returns the feature level."""
         self._state, self._outbox, self._log = state, outbox, log
-        self._on_role_change = on_role_change
+        self._on_role_change, self._level = on_role_change, level
         self._votes: set[str] = set()
         self._asked = (False, 0)  # the election that `_votes` belong to: (is a pre-vote, proposed term)
         self._heard_leader_at = state.clock() if self._has_others() else -inf
@@ -203,7 +208,10 @@ class Elections:
         state = self._state
         self._become(Role.LEADER, state.term, state.address)
         logger.info("%s: leader of term %d", state.address, state.term)
-        self._log.append(cmd.NO_OP)  # Raft 8: a leader learns what is committed by committing an entry of its own term
+        # Raft 8: a leader learns what is committed by committing an entry of its own term. If the same term begins
+        # again after a rollback, the clock won't show the same microsecond.
+        first = cmd.encode(cmd.BeginTerm(f"{state.clock():.6f}"))
+        self._log.append(first if self._level() >= cmd.BEGIN_TERM_LEVEL else cmd.NO_OP)
 
     def on_vote_reply(self, peer: Peer, message: VoteReply) -> None:
         """Handle a reply to this node's request for a vote or a pre-vote (rules 3 and 4)."""

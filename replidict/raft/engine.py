@@ -97,7 +97,7 @@ class Engine(SyncObj):
         self.transport = cast(TransportInterface, self._SyncObj__transport)  # made by SyncObj's constructor
         self.outbox = outbox = Outbox(state, self.transport)
         self.replicated_log = log = ReplicatedLog(state, self.transport)
-        self.elections = Elections(state, outbox, log, lambda: self.replication.reset())
+        self.elections = Elections(state, outbox, log, lambda: self.replication.reset(), lambda: machine.level)
         self.leader_death = LeaderDeath(state, self.elections, self.transport)
         self.snapshots = InstallSnapshot(state, outbox, self.elections, self._restart_from_snapshot, background)
         self.digest_comparison = DigestComparison(state, machine.digest, machine.digest_is_slow)

@@ -17,7 +17,8 @@ from replidict.machine.codec import Codec
 from replidict.options import Options
 from replidict.protocol.peer_messages import Change, RemoveMember
 from replidict.remote.admin import RemoteAdmin
-from replidict.remote.network_link import RETRY_PAUSE, NetworkLink
+from replidict.remote.network_link import NetworkLink
+from replidict.remote.node_search import RETRY_PAUSE
 from replidict.remote.remote_copy import RemoteCopy
 from replidict.remote.remote_runner import RemoteRunner
 from replidict.runtime.fork_hooks import workers_will_be_forked
@@ -27,9 +28,6 @@ from replidict.storage.backup import Backup, not_made
 from replidict.storage.directory import new_file
 from replidict.storage.snapshot import Snapshot, check
 from replidict.transport.process_connections import TcpDialer
-
-CHECK_INTERVAL = 0.05
-"""How often `connect` checks whether it is still worth waiting, in seconds."""
 
 
 def link_of(copy: RemoteCopy) -> NetworkLink:
@@ -77,7 +75,8 @@ class ConnectedAdmin(RemoteAdmin):
         revision = self.copy.machine.revision
         while True:
             try:
-                with Client(link.dialed, security=self._security, timeout=self._timeout) as client:
+                host = link.host
+                with Client(host.address, security=self._security, timeout=self._timeout, at=host.target) as client:
                     client.download_backup(temporary)
                 if not link.accepted:
                     raise UnreachableError(f"check {link.needed}")  # another cluster may have this address now
@@ -108,29 +107,18 @@ class ConnectedRunner(RemoteRunner):
         Raises `SecurityError` if the credentials are wrong, or `ReplidictError` if no node accepts this process within
         `timeout` seconds.
         """
-        link = partial(
-            NetworkLink, addresses=addresses, network=partial(_network, security), clock=clock, rng=random.Random()
-        )
+        network, rng = partial(_network, security), random.Random()
+        link = partial(NetworkLink, addresses=addresses, network=network, clock=clock, rng=rng, timeout=timeout)
         super().__init__(",".join(addresses), codec, options, timeout, link)
         self.cluster = self.backups = ConnectedAdmin(self.copy, timeout, security)
         try:
             if not workers_will_be_forked():
-                self._await_copy()
+                if in_node_thread():
+                    raise waits_for_itself(ReplidictError, "nothing was connected")
+                self.copy.await_copy()
         except BaseException:
             self.close()
             raise
-
-    def _await_copy(self) -> None:
-        """A large dict may take longer than the timeout, so this keeps waiting while the state is arriving."""
-        if in_node_thread():
-            raise waits_for_itself(ReplidictError, "nothing was connected")
-        copy, link, deadline = self.copy, link_of(self.copy), clock() + self._timeout
-        loaded = copy.call(lambda: None, reads=True)
-        while not loaded.wait(CHECK_INTERVAL):
-            is_late = clock() >= deadline and not copy.is_receiving_state
-            if (is_late or link.has_wrong_credentials) and not copy.is_readable:
-                raise copy.copy_timeout(self._timeout)
-        loaded.result()
 
 
 def _network(security: Security) -> tuple[Poller, TcpDialer]:

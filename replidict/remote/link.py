@@ -7,6 +7,9 @@ Rules:
 1. A command may be lost when the connection breaks, or when the node's own connection to the leader does. In both
    cases `route` changes, and `Proposals` sends the command again.
 2. If the connection is lost, a request for a read index is answered with None, and `Reads` retries it.
+3. A cluster whose directories were replaced with older copies keeps its identity. If its log is still shorter than this
+   copy's, a read index shows that, so each new connection requests one. If the log has grown since, the node finds that
+   the copy's last entry is from another term than its own (see `server.copy_feed`). Either way, the copy stops.
 """
 
 from __future__ import annotations
@@ -32,12 +35,14 @@ from replidict.transport.framing import FrameConnection, WireError
 from replidict.version import LEVEL, OLDEST, level_too_low
 
 Decoded = TypeVar("Decoded")
+Asked = TypeVar("Asked", bound=msg.Request | msg.AskIndex)
 
 
 class LinkedCopy(Protocol):
     """What a link needs from its `RemoteCopy`."""
 
     is_readable: bool
+    has_state: bool
     leases: HeldLeases
     stuck: Stuck | None
     read_only: StorageError | None
@@ -46,13 +51,16 @@ class LinkedCopy(Protocol):
     def is_receiving_state(self) -> bool:
         """Whether the node is in the middle of sending the whole state."""
 
+    def show_copy(self) -> None:
+        """Let readers use the copy."""
+
     def on_accepted(self) -> None:
         """Called when a node has accepted this process."""
 
     def on_disconnected(self) -> None:
         """Called when the connection is dropped."""
 
-    def on_message(self, message: msg.Entries | msg.NodeStatus | msg.StateHeader | msg.Rows | msg.Reply) -> None:
+    def on_message(self, message: msg.ForCopy) -> None:
         """Called with each message that doesn't concern the link itself."""
 
     def become_read_only(self, why: str) -> None:
@@ -82,7 +90,10 @@ class NodeLink(ABC):
         for a report."""
         self._route: int | None = None
         """The number of the node's route to the leader, as last reported on this connection."""
+        self._serves_urgent = False
         self._machine = machine
+        self._inherited: tuple[int, str | None] = 0, None  # in a forked child, the parent's `position`
+        self._unverified = 0  # the index that the current connection has yet to confirm (rule 3)
         self._connections = 0
         self._number = 0
         self._requests: dict[int, Callable[[msg.Reply | None], None]] = {}
@@ -138,24 +149,68 @@ class NodeLink(ABC):
         """Send a command to the node, which forwards it to the leader. Returns False if there is no connection."""
         return self.post(msg.Forward(command))
 
-    def ask(self, answer: Callable[[int | None], None]) -> None:
-        """Request a read index, and call `answer` with it, or with None if the request fails."""
-        if not self.request(msg.AskIndex, lambda reply: answer(None if reply is None else reply.index)):
+    def ask(self, answer: Callable[[int | None], None], post: Callable[[msg.AskIndex], bool] | None = None) -> None:
+        """Request a read index, and call `answer` with it, or with None if the request fails. `post` replaces the
+        method of that name."""
+
+        def on_reply(reply: msg.Reply | None) -> None:
+            index = None if reply is None else reply.index
+            if index is not None:
+                self._verify(index)
+            answer(index)
+
+        if not self.request(msg.AskIndex, on_reply, post):
             answer(None)
+
+    def _verify(self, read_index: int) -> None:
+        """Raise `StorageError` if the cluster's log is shorter than this copy's (rule 3)."""
+        if read_index < self._unverified:
+            raise StorageError(
+                f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
+                f"{read_index}, and this copy is at {self._unverified}. {msg.ROLLED_BACK}"
+            )
+        self._unverified = 0
+
+    def renew(self, leases: list[int], now: float) -> None:
+        """Have the node renew these leases itself, outside this process's session. Answer: `Renewed`."""
+        self.post_urgently(msg.Renew(now, leases))
 
     # -- the connection -----------------------------------------------------------------------------------------------
 
+    @property
+    def position(self) -> tuple[int, str | None]:
+        """The index of the last entry whose effects this process may have seen, and the id of its term."""
+        if not self.copy.has_state:
+            return self._inherited
+        index = self.last_applied
+        return index, self._machine.term_ids.at(index)
+
     def request(
-        self, make: Callable[[int], msg.Request | msg.AskIndex], answer: Callable[[msg.Reply | None], None]
+        self,
+        make: Callable[[int], Asked],
+        answer: Callable[[msg.Reply | None], None],
+        post: Callable[[Asked], bool] | None = None,
     ) -> bool:
         """Send a request to the node. `make` creates the message from the request's number. `answer` is called with the
         node's answer, or with None if the connection is lost. Returns False, without calling `answer`, if there is no
         connection."""
         self._number += 1
-        if not self.post(make(self._number)):
+        if not (post or self.post)(make(self._number)):
             return False
         self._requests[self._number] = answer
         return True
+
+    def post_urgently(self, message: msg.Urgent) -> bool:
+        """Send a message so that it doesn't wait behind bulk data. It may be lost without notice. Returns False if
+        there is no node, or if its release doesn't support this."""
+        if not self.accepted or not self._serves_urgent:
+            return False
+        self._send_urgently(msg.encode(message))
+        return True
+
+    def _send_urgently(self, body: bytes) -> None:
+        if self.connection is not None and not self.connection.dead:
+            self.connection.send(body)
 
     def post(self, message: msg.FromAttached | msg.FromConnected) -> bool:
         """Send a message to the node. Returns False if there is no connection."""
@@ -168,6 +223,7 @@ class NodeLink(ABC):
         """Use this new connection, and introduce this process to the node."""
         self.connection, self.accepted = connection, False
         self._connections += 1
+        self._unverified, _ = self.position
         connection.send(msg.encode(hello))
 
     def leave(self) -> None:
@@ -180,6 +236,7 @@ class NodeLink(ABC):
         if self.connection is not None:
             self.connection.close()
         self.connection, self.accepted, self._route = None, False, None
+        self._serves_urgent = False
         self.copy.on_disconnected()
         requests, self._requests = self._requests, {}
         for answer in requests.values():
@@ -188,7 +245,10 @@ class NodeLink(ABC):
     def on_status(self, message: msg.NodeStatus) -> None:
         """Store a status report from the node."""
         self.last_status, self._route = message, message.route
+        self._serves_urgent = message.serves_urgent
         self.reported.set()
+        if message.route is not None and self._unverified:
+            self.ask(lambda index: None)
 
     @property
     def known_status(self) -> Status:
@@ -223,7 +283,8 @@ class NodeLink(ABC):
 
     @abstractmethod
     def step(self) -> None:
-        """Check the connection, and look for a node if there is none. An exception stops the copy."""
+        """Check the connection, look for a node if there is none, and decide when to show the first state. An exception
+        stops the copy."""
 
     @property
     @abstractmethod
@@ -233,6 +294,11 @@ class NodeLink(ABC):
     @abstractmethod
     def cluster_time(self) -> int:
         """Return the cluster's time in milliseconds, or 0 if it is not known yet. Thread-safe."""
+
+    @property
+    def has_wrong_credentials(self) -> bool:
+        """Whether waiting for a node is pointless, because of the secret or the certificates."""
+        return False
 
     @abstractmethod
     def unreachable(self, seconds: float) -> ReplidictError:

@@ -118,6 +118,8 @@ class LocalLink(NodeLink):
     def step(self) -> None:
         self._keep_connected()
         self._watch_silence()
+        if self.copy.has_state and not self.copy.is_readable:
+            self.copy.show_copy()
 
     def _keep_connected(self) -> None:
         if self.connection is not None and self.connection.dead:
@@ -149,10 +151,11 @@ class LocalLink(NodeLink):
         self.copy.stuck = stuck
 
     def _hello(self) -> msg.Attach:
-        if not self.copy.is_readable:
+        if not self.copy.has_state:
             return msg.Attach(msg.VERSION, THIS.version, os.getpid(), level=THIS.level)
-        before = self.cluster_id, self.node_id, self.last_applied, list(self.copy.leases.held)
-        return msg.Attach(msg.VERSION, THIS.version, os.getpid(), *before, level=THIS.level)
+        applied, term_id = self.position
+        before = self.cluster_id, self.node_id, applied, list(self.copy.leases.held)
+        return msg.Attach(msg.VERSION, THIS.version, os.getpid(), *before, level=THIS.level, term_id=term_id)
 
     def _on_message(self, body: bytearray) -> None:
         message: msg.FromNode = decoded(msg.decode_from_node, body)

@@ -4,17 +4,16 @@ This module has no sockets or clock of its own, so that the simulator can run it
 
 Rules:
 
-1. The process tries the addresses that it was given and those of the members that its last node reported, in turn. If
-   one doesn't answer promptly, the next is tried as well, and the first connection that opens is used. The other
-   attempts continue until that node reports a leader, so that a nearby node without one can't shut out distant ones.
-2. It leaves a node that has been silent, or without a leader, for `FAILOVER_AFTER` seconds. Time in which this process
-   was paused doesn't count.
+1. The process tries the addresses that it was given and those of the members that its last node reported (see
+   `node_search`). The other attempts continue until its node reports a leader, so that a nearby node without one can't
+   shut out distant ones.
+2. It leaves a node that has been silent, without a leader, or behind (see `node_health`) for `FAILOVER_AFTER` seconds.
+   Time in which this process was paused doesn't count.
 3. The node's clock means nothing here. Freshness and the cluster's time count from the moment at which this process
    *sent* the ping that the node has answered. An answer that has waited in a buffer therefore never looks fresh.
-4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
-   other addresses have failed, too.
-5. A cluster whose directories were replaced with older copies keeps its identity. But a read index is never lower than
-   an entry that was applied before, so each new connection requests one, and the copy stops if it is lower.
+4. The first copy is shown to readers once it is current. If its node is not, the process takes the copy on to the other
+   nodes. If it finds no current one in time, it shows what it has, with a warning.
+5. Renewals and pings that are overdue are repeated on a `SideConnection`.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from math import inf
-from typing import Protocol
 
 from pysyncobj.poller import Poller
 from typing_extensions import override
@@ -34,52 +33,31 @@ from replidict.machine.state_machine import StateMachine
 from replidict.options import CLOCK_DRIFT
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink, decoded
+from replidict.remote.node_health import NodeHealth
+from replidict.remote.node_search import DialedConnection, Dialer, Host, NodeSearch
+from replidict.remote.side_connection import SideConnection
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.status import Status
-from replidict.transport.framing import FrameConnection, WireError
+from replidict.transport.framing import WireError
 from replidict.transport.timeouts import PING_INTERVAL
 from replidict.version import THIS
 
 FAILOVER_AFTER = 2.0
-"""How long a node may be silent, or without a leader, before the process leaves it, in seconds."""
+"""How long a node may be silent, without a leader, or behind before the process leaves it, in seconds."""
 
 SHORTEST_STAY = 0.5
 """How long the process stays with a node that has no leader either, in seconds. In a long outage, this grows to
 `FAILOVER_AFTER`, so that the nodes are not kept busy with handshakes."""
 
-NEXT_ATTEMPT_AFTER = 0.4  # how long an attempt to connect runs alone, in seconds
-ATTEMPT_TIMEOUT = 5.0  # seconds
-RETRY_PAUSE = 0.25  # seconds before an address that has failed is tried again
-LOOKUP_INTERVAL = 0.02  # how often to check whether a host name has been looked up, in seconds
+LONGEST_LAG = 16.0
+"""If all nodes are behind, moving only adds to their load. So the lag that the process accepts doubles with each such
+move, up to this many seconds, and is reset once a node has served it for that long."""
+
+SEARCH_FOR = 3.0
+"""How long a process that has loaded an old copy looks for a current one, in seconds, or half its timeout if that is
+less. Each node gets a third of that time."""
+
 LINES_PER_MINUTE = 5
-
-
-class DialedConnection(FrameConnection, Protocol):
-    """A connection that this process opens."""
-
-    @property
-    def received_at(self) -> float:
-        """When the last bytes arrived, on this process's clock."""
-
-    def is_open(self) -> bool:
-        """Whether both sides have authenticated. Raises `ReplidictError` if that has failed."""
-
-
-class Dialer(Protocol):
-    """Opens connections without blocking."""
-
-    def dial(self, address: str, on_message: Callable[[bytearray], None]) -> DialedConnection | None:
-        """Begin to connect. Returns None while the host name is being looked up, and must then be called again. Raises
-        `ReplidictError` if the attempt fails at once."""
-
-    def tick(self) -> None:
-        """Release the connections that were closed."""
-
-
-@dataclass
-class _Attempt:
-    deadline: float
-    connection: DialedConnection | None = None
 
 
 class NetworkLink(NodeLink):
@@ -95,37 +73,39 @@ class NetworkLink(NodeLink):
         network: Callable[[], tuple[Poller, Dialer]],
         clock: Callable[[], float],
         rng: random.Random,
+        timeout: float,
     ) -> None:
-        """`network` creates a dialer, and the poller that drives its connections."""
+        """`network` creates a dialer, and the poller that drives its connections. `timeout` is the dict's."""
         poller, self._dialer = network()
         super().__init__(machine, poller, addresses[0], clock, rng)
-        self._given, self._network = addresses, network
-        self.addresses = list(addresses)
-        """The addresses to try (rule 1)."""
-        self.dialed = addresses[0]
-        """The address of the current or last connection. The node may know itself under another one."""
-        self.failures: dict[str, ReplidictError] = {}
-        """Why each address has failed, since a node last accepted this process."""
+        self._network, self._timeout = network, timeout
+        self.search = NodeSearch(addresses, self._dialer, rng, self._on_message)
+        self.host = Host(addresses[0], None)
+        """The host of the current or last connection. The node may know itself under another address."""
+        self._side: SideConnection | None = None
+        self._health = NodeHealth()
+        self._accepted_lag = FAILOVER_AFTER
         self._refusal: ReplidictError | None = None  # why the node has refused the current connection
         self._identity = ""
-        self._seen = 0  # in a forked child, the last entry that the parent had applied
         self._pong: msg.Pong | None = None
-        self._attempts: dict[str, _Attempt] = {}
-        self._retry_at: dict[str, float] = {}
-        self._last_tried: str | None = None
-        self._attempt_at = self._ping_at = -inf
-        self._stepped_at = self._heard_at = self._led_at = clock()
+        self._ping_at = -inf
+        self._stepped_at = self._heard_at = self._led_at = self._answered_at = clock()
         self._arrived_at: float | None = None  # when the first status arrived on the current connection
-        self._unverified = 0  # the index that the current connection has yet to confirm (rule 5)
+        self._loaded_at: float | None = None  # when the first state arrived
         self._log_throttle = LogThrottle("connected process")
 
     @override
     def for_child(self) -> NetworkLink:
         link = NetworkLink(
-            self._machine, addresses=self._given, network=self._network, clock=self.clock, rng=random.Random()
+            self._machine,
+            addresses=self.search.given,
+            network=self._network,
+            clock=self.clock,
+            rng=random.Random(),
+            timeout=self._timeout,
         )
-        link.addresses, link._identity = self.addresses, self._identity
-        link._seen = max(self._seen, self.last_applied)
+        link.search.addresses, link.search.trusted = self.search.addresses, self.search.trusted
+        link._identity, link._inherited = self._identity, self.position
         return link
 
     # -- any thread ---------------------------------------------------------------------------------------------------
@@ -145,25 +125,20 @@ class NetworkLink(NodeLink):
         return 0 if pong is None else pong.clock + int((self.clock() - pong.echo) * 1000)
 
     @property
+    @override
     def has_wrong_credentials(self) -> bool:
-        """Whether every address has failed, and at least one because of the secret or the certificates."""
-        failures = self.failures.copy()
-        return failures.keys() >= set(self.addresses) and SecurityError in map(type, failures.values())
+        return self.search.all_have_failed and self.search.was_denied
 
     @override
     def unreachable(self, seconds: float) -> ReplidictError:
-        if SecurityError in map(type, self.failures.copy().values()):
-            return SecurityError(f"no node has accepted this process: {self._reasons()}")
+        if self.search.was_denied:
+            return SecurityError(f"no node has accepted this process: {self.search.reasons()}")
         return ReplidictError(f"no node has accepted this process within {seconds:g} s: check {self.needed}")
 
     @property
     @override
     def needed(self) -> str:
-        return f"that a member of the cluster is running and reachable ({self._reasons()})"
-
-    def _reasons(self) -> str:
-        failures = self.failures.copy()
-        return "; ".join(f"{address}: {failures.get(address, 'no answer yet')}" for address in self.addresses)
+        return f"that a member of the cluster is running and reachable ({self.search.reasons()})"
 
     @override
     def own_status(self, status: Status) -> Status:
@@ -174,12 +149,15 @@ class NetworkLink(NodeLink):
     @property
     @override
     def due(self) -> float:
-        if self.connection is not None:
-            return -inf if self.connection.dead else min(self._ping_at, self._heard_at + FAILOVER_AFTER, self._leave_at)
-        if any(attempt.connection is None for attempt in self._attempts.values()):
-            return self._stepped_at + LOOKUP_INTERVAL
-        retry_at = min((self._retry_at.get(each, -inf) for each in self._idle_addresses()), default=inf)
-        return min(max(self._attempt_at, retry_at), self._stepped_at + PING_INTERVAL)
+        if self.connection is None:
+            due = min(self.search.due(self._stepped_at), self._stepped_at + PING_INTERVAL)
+        elif self.connection.dead:
+            return -inf
+        else:
+            due = min(self._ping_at, self._heard_at + FAILOVER_AFTER, self._leave_at)
+        if self._loaded_at is not None and not self.copy.is_readable:
+            due = min(due, self._stepped_at + self._search_for / 10)
+        return due
 
     @override
     def step(self) -> None:
@@ -188,105 +166,129 @@ class NetworkLink(NodeLink):
         if paused > 0:  # rule 2
             self._heard_at += paused
             self._led_at += paused
-            for attempt in self._attempts.values():
-                attempt.deadline += paused
+            self._answered_at += paused
+            self._health.excuse(paused)
+            self.search.on_pause(paused)
         if self.connection is not None:
             self._check(self.connection, now)
+        if self.copy.has_state and not self.copy.is_readable:
+            self._show_if_current(now)
         if self.connection is None:
             self._seek(now)
-            self._log_throttle.tick(now)
+        if self._side is not None:
+            self._side.step()
         self._dialer.tick()
 
     def _check(self, connection: DialedConnection, now: float) -> None:
         self._heard_at = max(self._heard_at, connection.received_at)
         if self._route is not None or self.copy.is_receiving_state:
             self._led_at = self._heard_at
+        if self._route is None or self.copy.is_receiving_state:
+            self._health.excuse(self._health.lag)
         if connection.dead:
             self.move_on(connection.why)
         elif now >= self._heard_at + FAILOVER_AFTER:
             self.move_on(f"it has been silent for {FAILOVER_AFTER:g} s")
         elif now >= self._leave_at:
             self.move_on("it has no leader")
+        elif self._health.lag >= self._accepted_lag and self.search.has_other(self.host):
+            self.move_on("it has fallen behind its cluster")
+            self._accepted_lag = min(2 * self._accepted_lag, LONGEST_LAG)
         elif now >= self._ping_at:
-            self._ping_at = now + PING_INTERVAL
-            self.post(msg.Ping(now))
+            self._ping(now)
+
+    def _ping(self, now: float) -> None:
+        self._ping_at = now + PING_INTERVAL
+        self.post(msg.Ping(now))
+        if now >= self._answered_at + FAILOVER_AFTER and self.copy.is_readable:
+            self.post_urgently(msg.Ping(now))
+        if self._arrived_at is not None and now >= self._arrived_at + LONGEST_LAG and self._health.doubted_at is None:
+            self._accepted_lag = FAILOVER_AFTER
 
     @property
     def _leave_at(self) -> float:
         """When to leave the node if it still has no leader."""
-        if self._route is not None or self._arrived_at is None or self.addresses == [self.dialed]:
+        if self._route is not None or self._arrived_at is None or not self.search.has_other(self.host):
             return inf
         stay = min(max((self._arrived_at - self._led_at) / 8, SHORTEST_STAY), FAILOVER_AFTER)
         return max(self._led_at + FAILOVER_AFTER, self._arrived_at + stay)
 
+    @property
+    def _search_for(self) -> float:
+        return min(SEARCH_FOR, self._timeout / 2)
+
+    def _show_if_current(self, now: float) -> None:
+        """Show the first copy, or look for a node that can bring it up to date (rule 4)."""
+        if self._loaded_at is None:
+            self._loaded_at = now
+        wanted = self._health.first_current
+        if wanted is not None and self.last_applied >= wanted:
+            self.copy.show_copy()
+            return
+        is_over = now >= self._loaded_at + self._search_for
+        if not is_over and self._arrived_at is not None and self._health.doubted_at is not None:
+            has_had_its_time = now >= max(self._arrived_at, self._loaded_at) + self._search_for / 3
+            if self._route is None or has_had_its_time:
+                if self.search.has_untried:
+                    self.move_on("it is not current")
+                else:
+                    is_over = self._route is None
+        if is_over:
+            if wanted is None or self._health.doubted_at is not None:
+                why = (
+                    f"has found no node that is up to date, so plain reads may return old values until it does. It has "
+                    f"the copy of {self.address}. Check that a majority of the members is running and reachable"
+                )
+                self._log_throttle.log("old copy", now, why)
+            self.copy.show_copy()
+
     def move_on(self, why: str) -> None:
-        """Drop the connection, and try the next address."""
+        """Drop the connection, and try the next host."""
         now = self.clock()
         if self.accepted:
-            self._log_throttle.log("moves", now, f"has left the node {self.address}: {why}", most=LINES_PER_MINUTE)
+            level = logging.WARNING if self.copy.is_readable else logging.INFO
+            self._log_throttle.log("moves", now, f"has left the node {self.address}: {why}", level, LINES_PER_MINUTE)
         self.lost()
-        self._last_tried = self.dialed
-        self._fail(self.dialed, self._refusal or ReplidictError(why), now)
+        self.search.fail(self.host, self._refusal or ReplidictError(why), now)
 
-    def _fail(self, address: str, error: ReplidictError, now: float) -> None:
-        self.failures[address] = error
-        self._retry_at[address], self._attempt_at = now + RETRY_PAUSE, -inf
-        if self.failures.keys() >= set(self.addresses):
-            for each, failure in self.failures.items():
-                if isinstance(failure, StorageError):  # rule 4
-                    raise StorageError(f"the node {each} refuses this process: {failure}")
-            if self.copy.is_readable:
-                self._log_throttle.log("unreachable", now, f"can't reach any node: {self._reasons()}")
-
-    def _idle_addresses(self) -> list[str]:
-        """Return the addresses that are not being tried, in the order in which to try them."""
-        addresses = self.addresses
-        first = addresses.index(self._last_tried) + 1 if self._last_tried in addresses else 0
-        return [each for each in addresses[first:] + addresses[:first] if each not in self._attempts]
+    @override
+    def lost(self) -> None:
+        if self._side is not None:
+            self._side.close()
+        self._side, self._arrived_at, self._health = None, None, NodeHealth()
+        super().lost()
 
     def _seek(self, now: float) -> None:
-        """Begin another attempt to connect if one is due, and check on those that are under way (rule 1)."""
-        ready = [each for each in self._idle_addresses() if now >= self._retry_at.get(each, -inf)]
-        if ready and now >= self._attempt_at:
-            self._last_tried, self._attempt_at = ready[0], now + NEXT_ATTEMPT_AFTER
-            self._attempts[ready[0]] = _Attempt(now + ATTEMPT_TIMEOUT)
-        for address, attempt in list(self._attempts.items()):
-            try:
-                attempt.connection = attempt.connection or self._dialer.dial(address, self._on_message)
-                if attempt.connection is not None and attempt.connection.is_open():
-                    del self._attempts[address]
-                    self._use(address, attempt.connection, now)
-                    return
-                if now >= attempt.deadline:
-                    raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
-            except ReplidictError as error:
-                self._end_attempt(address)
-                self._fail(address, error, now)
+        if (found := self.search.step(now)) is not None:
+            self._use(*found, now)
+        elif self.copy.is_readable and self.search.all_have_failed:
+            self._log_throttle.log("unreachable", now, f"can't reach any node: {self.search.reasons()}")
+        self._log_throttle.tick(now)
 
-    def _end_attempt(self, address: str) -> None:
-        if (connection := self._attempts.pop(address).connection) is not None:
-            connection.close()
-
-    def _end_attempts(self) -> None:
-        for address in list(self._attempts):
-            self._end_attempt(address)
-
-    def _use(self, address: str, connection: DialedConnection, now: float) -> None:
-        self.dialed, self._refusal = address, None
-        self._heard_at, self._arrived_at = now, None
+    def _use(self, host: Host, connection: DialedConnection, now: float) -> None:
+        self.host, self._refusal = host, None
+        self._heard_at = self._answered_at = now
         self._ping_at = now + PING_INTERVAL
-        has_copy = self.copy.is_readable
-        self._unverified = applied = self.last_applied if has_copy else self._seen
-        hello = msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now, THIS.level)
+        self._side = SideConnection(partial(self._dialer.dial, host.address, host.target, self._on_side), self.clock)
+        applied, term_id = self.position
+        has_copy = self.copy.has_state
+        hello = msg.Connect(msg.VERSION, THIS.version, self._identity, applied, has_copy, now, THIS.level, term_id)
         self._introduce(connection, hello)
+
+    @override
+    def _send_urgently(self, body: bytes) -> None:
+        if self._side is not None:
+            self._side.send(body)
 
     def _on_message(self, body: bytearray) -> None:
         message: msg.ToConnected = decoded(msg.decode_to_connected, body)
         match message:
             case msg.Pong():
-                self._pong = message
+                self._pong, self._answered_at = message, message.echo
+                self._judge(message, self.post)
             case msg.Connected(identity, address):
-                self._identity, self.address, self.accepted, self.failures = identity, address, True, {}
+                self._identity, self.address, self.accepted = identity, address, True
+                self.search.on_accepted(self.host)
                 self.copy.on_accepted()
                 self._log_throttle.log("moves", self.clock(), f"uses {address}", logging.INFO, LINES_PER_MINUTE)
             case msg.AttachRefused(why, try_again):
@@ -295,32 +297,34 @@ class NetworkLink(NodeLink):
             case _:
                 self.copy.on_message(message)
 
+    def _on_side(self, body: bytearray) -> None:
+        message: msg.ToConnected = decoded(msg.decode_to_connected, body)
+        if isinstance(message, msg.Pong):
+            self._judge(message, self.post_urgently)
+        elif isinstance(message, msg.Reply | msg.Renewed):
+            self.copy.on_message(message)
+
+    def _judge(self, pong: msg.Pong, post: Callable[[msg.AskIndex], bool]) -> None:
+        """Update the node's health. `post` sends a message on the connection that this answer has come from."""
+        health = self._health
+        health.on_pong(pong, self.clock())
+        if health.needs_read_index:
+            self.ask(health.on_read_index, post)
+
     @override
     def on_status(self, message: msg.NodeStatus) -> None:
         """Also learn the members. A node without a leader may have an outdated list, so it can only add to them."""
         super().on_status(message)
-        known = self.addresses if message.route is None else self._given
-        self.addresses = list(dict.fromkeys([*known, *sorted([self.address, *message.status.peers])]))
+        search = self.search
+        known = search.addresses if message.route is None else search.given
+        search.addresses = list(dict.fromkeys([*known, *sorted([self.address, *message.status.peers])]))
         if self._arrived_at is None:
             self._arrived_at = self.clock()
-        if message.route is not None:
-            self._end_attempts()
-            if self._unverified:
-                self.ask(self._verify)
-
-    def _verify(self, index: int | None) -> None:
-        if index is None:
-            return  # ask again after the next status
-        if index < self._unverified:
-            raise StorageError(
-                f"the cluster of {self.address} has lost writes that this process has seen: its log ends at entry "
-                f"{index}, and this copy is at {self._unverified}. Its directories may have been replaced with older "
-                "copies. Close this dict, and connect again"
-            )
-        self._unverified = 0
+        if message.route is not None and self.copy.is_readable:
+            search.end_attempts()
 
     @override
     def leave(self) -> None:
-        self._end_attempts()
+        self.search.end_attempts()
         super().leave()
         self._dialer.tick()

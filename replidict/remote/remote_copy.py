@@ -8,7 +8,7 @@ Rules:
    node has caught up, it sends nothing to the copy.
 3. The copy has its own session, leases and locks, which outlive the node's process. Unanswered writes are resent to
    the next process that runs the node, and are applied only once.
-4. Readers wait until the copy has received its first state.
+4. Readers wait until the copy has received its first state, and the link has decided to show it.
 
 The two kinds of process differ only in their link to the node: a `LocalLink` or a `NetworkLink`.
 """
@@ -32,8 +32,13 @@ from replidict.machine.state_machine import LoadedState, StateMachine
 from replidict.options import Options
 from replidict.protocol import copy_messages as msg
 from replidict.remote.link import NodeLink, ReportedCluster
+from replidict.runtime.cancellation import give_up_if_cancelled
+from replidict.runtime.threads import in_node_thread
 from replidict.status import Status
 from replidict.transport.framing import WireError
+
+CHECK_INTERVAL = 0.05
+"""How often a thread that waits for the first state checks whether that is still worth it, in seconds."""
 
 
 class RemoteCopy(DictCopy):
@@ -57,6 +62,8 @@ class RemoteCopy(DictCopy):
         super().__init__(machine, link, self.feature_level, self._options, wake)
         self._state: msg.StateHeader | None = None
         self._rows: list[tuple[int, bytes, bytes, int]] = []
+        self.has_state = False
+        self.leases.renew_directly = link.renew
         self.withhold_copy()  # rule 4
 
     def restart_after_fork(self, wake: Callable[[], None]) -> None:
@@ -77,6 +84,20 @@ class RemoteCopy(DictCopy):
     @override
     def is_loading(self) -> bool:
         return not self.is_readable
+
+    @override
+    def await_copy(self, seconds: float | None = None) -> None:
+        """A large dict may take longer than the dict's timeout. So without `seconds`, this keeps waiting while the
+        state is arriving."""
+        if seconds is None and not self.is_readable and not in_node_thread():
+            deadline = self.clock() + self.timeout
+            shown = self.call(lambda: None, reads=True)
+            while not shown.wait(CHECK_INTERVAL):
+                give_up_if_cancelled()
+                is_arriving = (self.is_receiving_state and self.stuck is None) or self.has_state
+                if not is_arriving and (self.clock() >= deadline or self.link.has_wrong_credentials):
+                    raise self.copy_timeout(self.timeout)
+        super().await_copy(seconds)
 
     @override
     def copy_timeout(self, seconds: float) -> ReplidictError:
@@ -164,7 +185,7 @@ class RemoteCopy(DictCopy):
         """Drop the part of the state that has arrived so far."""
         self._state, self._rows = None, []
 
-    def on_message(self, message: msg.Entries | msg.NodeStatus | msg.StateHeader | msg.Rows | msg.Reply) -> None:
+    def on_message(self, message: msg.ForCopy) -> None:
         """Handle a message from the node. Raises `WireError` if it is out of order."""
         match message:
             case msg.Entries(first, commands):
@@ -181,11 +202,13 @@ class RemoteCopy(DictCopy):
                     self._load()
             case msg.Reply():
                 self.link.on_reply(message)
+            case msg.Renewed(sent, leases):
+                self.leases.on_renewed(leases, sent)
 
     def _apply(self, first: int, commands: list[bytes]) -> None:
         """Apply entries that the node has sent (rule 1)."""
         machine = self.machine
-        if first != machine.applied_index + 1 or not self.is_readable:
+        if first != machine.applied_index + 1 or not self.has_state:
             raise WireError("protocol", f"entry {first} does not follow entry {machine.applied_index}")
         for index, command in enumerate(commands, first):
             outcome = machine.apply(index, command)
@@ -196,7 +219,7 @@ class RemoteCopy(DictCopy):
 
     def _load(self) -> None:
         state, machine = self._state, self.machine
-        if state is None or (self.is_readable and state.index < machine.applied_index):
+        if state is None or (self.has_state and state.index < machine.applied_index):
             raise WireError("protocol", "a state that is older than this copy")
         loaded = LoadedState(
             self._rows,
@@ -209,8 +232,7 @@ class RemoteCopy(DictCopy):
         machine.load(loaded)
         self.on_snapshot_installed()
         self._report()  # the node keeps all log entries after this state until it gets this report
-        if not self.is_readable:
-            self.show_copy()
+        self.has_state = True
         self._state, self._rows = None, []  # last, so that a caller who waits for the copy sees no gap
 
     def _report(self) -> None:

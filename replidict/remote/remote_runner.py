@@ -28,6 +28,7 @@ class RemoteRunner(ThreadRunner):
 
     copy: RemoteCopy
     exit_order = 0  # before the nodes of this process, which may serve it
+    always_closes_session = True
 
     def __init__(
         self, name: str, codec: Codec, options: Options, timeout: float, link: Callable[[StateMachine], NodeLink]
@@ -36,6 +37,7 @@ class RemoteRunner(ThreadRunner):
         super().__init__(name)
         self._timeout = timeout
         self.copy = RemoteCopy(codec, options, self._wake, link)
+        self.copy.timeout = timeout
         self._prepare()
 
     @override

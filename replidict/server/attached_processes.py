@@ -94,6 +94,8 @@ class _Process(Subscriber):
         self.leaves: msg.Leave | msg.GiveWay | None = msg.Leave()
         """The process's last message, or None if it died. A process that never used the dict may disconnect without
         a message: it counts as having sent `Leave`."""
+        self.session: int | None = None
+        """The session of the process's last batch."""
         self.leases: set[int] = set()
         """The leases that the process may hold (rule 1)."""
         self._ending: dict[int, set[int]] = {}  # maps a batch's sequence number to the leases that the batch ends
@@ -236,6 +238,8 @@ class AttachedProcesses(CopyFeed[_Process]):
                 f"{self._directory} holds another node now than when this process attached: its copy is of no use any "
                 "more. Open the dict again"
             )
+        elif (other_log := self._other_log(message.applied, message.term_id)) is not None:
+            why = other_log
         else:
             process.pid, process.accepted = process.pid or message.pid, True
             self._note_releases()
@@ -254,6 +258,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 return
             process.leases.update(message.leases)
             process.sent = message.applied if message.node_id else -1
+            process.oldest_state, process.term_id = message.applied, message.term_id
             process.attached, process.leaves = next(self._order), None
             self._reported = None
             logger.info("%s: process %s attached", node.engine.address, process.pid)
@@ -262,6 +267,7 @@ class AttachedProcesses(CopyFeed[_Process]):
 
     @override
     def _on_batch(self, process: _Process, batch: cmd.Batch) -> None:
+        process.session = batch.session
         process.note_leases(batch)
 
     # -- messages to processes ----------------------------------------------------------------------------------------
@@ -277,6 +283,12 @@ class AttachedProcesses(CopyFeed[_Process]):
             self._handle_disconnects()
             self._pass_lines()
             self._feed([process for process in self._processes.values() if process.attached])
+
+    def _close_session(self, process: _Process) -> None:
+        """Close the session of a process that has ended without doing so itself."""
+        machine = self._node.machine
+        if process.leaves is None and process.session in machine.sessions and machine.level >= cmd.CloseSession.level:
+            self._node.leases.submit_until_applied(cmd.CloseSession(process.session))
 
     def _handle_disconnects(self) -> None:
         """End the leases of disconnected processes (rule 1), and close their connections.
@@ -295,6 +307,7 @@ class AttachedProcesses(CopyFeed[_Process]):
                 logger.info("%s: process %s is gone: %s", self._node.engine.address, process.pid, why)
                 if process.leases:
                     self._node.leases.end(sorted(process.leases))
+                self._close_session(process)
             if process.relay is not None:
                 process.relay.add(process.connection.detach())
             elif self._node_process is not None and (not self._processes or isinstance(process.leaves, msg.GiveWay)):

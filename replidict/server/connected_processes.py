@@ -7,6 +7,7 @@ Rules:
    a cluster that is wiped and founded again has the same one (see `cluster_identity`).
 3. The two sides share no clock, so the node only repeats the process's own timestamps, and adds durations.
 4. While no process is connected, nothing here runs in the node's steps.
+5. A connection that doesn't begin with `Connect` is a process's side connection. It gets answers, and nothing else.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ CONNECTED_MAX = 256 if sys.platform == "win32" else 512
 """The maximum number of connected processes. On Windows, `select` can't watch more than 512 sockets in total."""
 
 WAITING_MAX = 32
-"""How many more connections are kept open, so that they can be told why they are refused."""
+"""How many more connections are kept open, for side connections and for telling processes why they are refused."""
 
 
 class IncomingConnection(FrameConnection, Protocol):
@@ -101,7 +102,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
             message = msg.decode_from_connected(body)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise WireError("protocol", f"not a message of this release: {error}") from error
-        if isinstance(message, msg.Connect) == process.accepted:
+        if isinstance(message, msg.Connect) == process.accepted and not isinstance(message, msg.Urgent):
             raise WireError("protocol", "a process must introduce itself first, and only once")
         if isinstance(message, msg.Connect):
             self._connect(process, message)
@@ -119,6 +120,7 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         address = self._node.engine.address
         process.accepted, process.status = True, self._status  # the next step replaces the status if it is outdated
         process.sent, process.oldest_state = message.applied if message.has_copy else -1, message.applied
+        process.term_id = message.term_id
         self._send(process, msg.Connected(cluster_identity(self._node), address))
         self._pong(process, message.sent)
         self._note_releases()
@@ -142,6 +144,8 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
                 "it belongs to another cluster than the one that this process has its copy from: the cluster was "
                 "restored, recovered, or wiped and founded again. Close this dict, and connect again"
             )
+        if (other_log := self._other_log(message.applied, message.term_id)) is not None:
+            return msg.AttachRefused(other_log)
         if sum(each.accepted and not each.connection.dead for each in self._processes.values()) >= CONNECTED_MAX:
             why = f"it has {CONNECTED_MAX} connected processes, its maximum: close some of them, or add a member"
             return msg.AttachRefused(why, try_again=True)
@@ -152,4 +156,5 @@ class ConnectedProcesses(CopyFeed[_RemoteProcess]):
         if not process.connection.full:
             engine = self._node.engine
             age = max(engine.clock() - engine.read_index.fresh_as_of, 0.0)
-            self._send(process, msg.Pong(echo, self._node.cluster_clock.now(), engine.state.commit_index, age))
+            state, time = engine.state, self._node.cluster_clock.now()
+            self._send(process, msg.Pong(echo, time, state.commit_index, age, state.last_applied))

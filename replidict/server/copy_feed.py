@@ -10,6 +10,9 @@ Rules:
 3. Sending the state must not hold up writes. So one step copies the state for at most one process, and sends each
    process at most one chunk of it.
 4. Commands are checked, because every node must be able to apply what is in the log.
+5. A process may have its copy from a log that the cluster has since lost. So the node compares the id of the copy's
+   last term with its own, as soon as it has applied that entry. Until then, the process can neither write nor read
+   linearizably.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from typing import Generic, TypeVar
 
 from msgspec.structs import replace as replace_in
 
-from replidict.copy.proposals import WINDOW
+from replidict.copy.proposals import WINDOW, Write
 from replidict.errors import ReplidictError
 from replidict.machine import commands as cmd
 from replidict.node.admin import ClusterAdmin
@@ -65,6 +68,11 @@ class Subscriber(ABC):
         self.requests = self.unread_replies = 0
         self.oldest_state = 0
         """The process must not be sent a state from before this log index."""
+        self.term_id: str | None = None
+        """The id of the term of the entry `oldest_state`, according to the process. None once it is verified."""
+        self.is_refused = False
+        self.renewal: Write | None = None
+        """The last renewal that the process has asked for."""
         self.sent = 0
         """The index of the last entry sent to the process."""
         self.rows: Iterator[list[msg.Row]] | None = None
@@ -121,8 +129,33 @@ class CopyFeed(ABC, Generic[Served]):
 
     # -- messages from processes --------------------------------------------------------------------------------------
 
-    def _handle(self, process: Served, message: msg.Forward | msg.Report | msg.AskIndex | msg.Request) -> None:
+    def _other_log(self, applied: int, term_id: str | None) -> str | None:
+        """Return why a process is refused, if this node already knows that its copy is from another log (rule 5)."""
+        machine = self._node.machine
+        if term_id is None or machine.applied_index < applied or machine.term_ids.at(applied) in (term_id, None):
+            return None
+        return (
+            f"the cluster of {self._node.engine.address} has lost writes that this process has seen: it has another "
+            f"entry {applied} than this copy. {msg.ROLLED_BACK}"
+        )
+
+    def _verify(self, process: Served) -> None:
+        """Compare a process's last term with this node's, if the node has got that far (rule 5)."""
+        machine = self._node.machine
+        if (why := self._other_log(process.oldest_state, process.term_id)) is not None:
+            self._send(process, msg.AttachRefused(why))
+            process.is_refused = True
+        elif machine.applied_index >= process.oldest_state:
+            if machine.term_ids.at(process.oldest_state) is None:
+                process.sent = -1  # too old to tell, so replace the copy
+            process.term_id = None
+
+    def _handle(
+        self, process: Served, message: msg.Forward | msg.Report | msg.Renew | msg.AskIndex | msg.Request
+    ) -> None:
         match message:
+            case msg.Renew():
+                self._renew(process, message)
             case msg.Forward(command):
                 self._forward(process, command)
             case msg.Report(watchers, times, applied):
@@ -131,16 +164,36 @@ class CopyFeed(ABC, Generic[Served]):
             case _:
                 self._begin_request(process, message)
 
+    def _renew(self, process: Served, request: msg.Renew) -> None:
+        """Renew a process's leases in this node's own session, and tell it which of them are open."""
+        proposals, is_open = self._node.proposals, self._node.machine.coordination.clock.is_open
+
+        def answered() -> None:
+            if write.error is None:
+                self._send(process, msg.Renewed(request.sent, [*filter(is_open, request.leases)]))
+
+        if process.renewal is not None and not process.renewal.answered:
+            proposals.expire(process.renewal, 0.0)  # so that they don't pile up while there is no leader
+        process.renewal = write = Write(cmd.RenewLeases(request.leases), 16 * len(request.leases), answered)
+        with suppress(ReplidictError):  # raised if the node is read-only
+            proposals.submit(write, first=True, is_call=False)
+        self._request_full_step()
+
     def _begin_request(self, process: Served, request: msg.AskIndex | msg.Request) -> None:
         process.requests += 1
         if process.requests + process.unread_replies > REQUESTS_MAX:
             raise WireError("protocol", "it sends requests without waiting for the answers")
         number = request.number
         if isinstance(request, msg.AskIndex):
-            self._node.engine.read_index.ask(lambda index: self._reply(process, msg.Reply(number, index)))
+            self._node.engine.read_index.ask(partial(self._reply_with_index, process, number))
         elif not self._workers.put((id(process), number), partial(self._serve, process, request)):
             self._reply(process, msg.Reply.failed(number, ReplidictError(NO_THREAD)))
         self._request_full_step()
+
+    def _reply_with_index(self, process: Served, number: int, index: int | None) -> None:
+        # Any higher index takes an unverified process past its own, so that it has to wait for entries (rule 5).
+        is_unsafe = process.term_id is not None and index == process.oldest_state
+        self._reply(process, msg.Reply(number, None if is_unsafe else index))
 
     def _reply(self, process: Served, reply: msg.Reply) -> None:
         process.requests -= 1
@@ -170,6 +223,8 @@ class CopyFeed(ABC, Generic[Served]):
 
     def _pass_on(self, process: Served) -> None:
         """Send a process's commands to the leader, in order. Stop at the first one that can't be sent yet."""
+        if process.term_id is not None:  # rule 5
+            return
         while process.commands and self._node.engine.forwarding.send(self._trim_to_fit(process.commands[0])):
             process.commands.popleft()
 
@@ -194,12 +249,14 @@ class CopyFeed(ABC, Generic[Served]):
         self._report_status(self._node.engine.clock())
         self._may_copy_state = True
         for process in processes:
+            if process.term_id is not None and not process.is_refused:
+                self._verify(process)
             if process.commands:
                 self._pass_on(process)
             if process.status is not None and not process.connection.full:
                 process.connection.send(process.status)
                 process.status = None
-            if self._node.is_readable:
+            if self._node.is_readable and process.term_id is None:
                 self._send_log(process)
         self._keep_log()
 
@@ -257,6 +314,7 @@ class CopyFeed(ABC, Generic[Served]):
             disk_full=full,
             expired=expired,
             frees_room=engine.forwarding.frees_room,
+            serves_urgent=True,
         )
         self._announce(report)
 

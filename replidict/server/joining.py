@@ -10,6 +10,7 @@ from pathlib import Path
 from replidict.client import Client, UnreachableError
 from replidict.errors import NotCommitted, OutcomeUnknown, ReplidictError, SecurityError
 from replidict.protocol import client_messages as msg
+from replidict.runtime.cancellation import give_up_if_cancelled
 from replidict.runtime.logging_thread import Logger
 from replidict.runtime.threads import HelperThread, clock
 from replidict.security import Security, is_same
@@ -49,6 +50,7 @@ class Joiner:
         deadline = clock() + seconds
         unknown = False
         while True:
+            give_up_if_cancelled()
             left = max(deadline - clock(), 0.0)
             try:
                 with Client(

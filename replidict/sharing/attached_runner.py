@@ -36,6 +36,7 @@ from replidict.protocol.failures import AttachOnlyError
 from replidict.remote.admin import RemoteAdmin
 from replidict.remote.local_link import LocalLink
 from replidict.remote.remote_runner import RemoteRunner
+from replidict.runtime.cancellation import give_up_if_cancelled, interruptible
 from replidict.runtime.fork_hooks import workers_will_be_forked
 from replidict.runtime.logging_thread import LogThrottle
 from replidict.runtime.operating_system import user_id
@@ -148,10 +149,11 @@ class AttachedRunner(RemoteRunner):
         deadline = clock() + self._timeout
         hello = msg.encode(msg.Attach(msg.VERSION, THIS.version, os.getpid(), in_use=False, level=THIS.level))
         while True:
+            give_up_if_cancelled()
             refusal: ValueError | ReplidictError | None = None
             sock = self._find(PAUSE)
             if sock is not None:
-                with suppress(OSError):  # raised if the node process is stopping, or hangs
+                with suppress(OSError), interruptible(sock):  # raised if the node process is stopping, or hangs
                     if body := unix.ask(sock, hello, max(deadline - clock(), PAUSE)):
                         self._unused = sock
                         refusal = self._check(msg.decode_from_node(body))

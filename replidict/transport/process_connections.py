@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -101,31 +100,30 @@ class TcpDialer:
         self._security = security
         self._traffic = Traffic(poller, clock, handshake_timeout=0.0, on_event=_ignore, moved=_ignore, ended=_ignore)
         self._lookups: dict[str, CallInThread[list[Target]]] = {}
-        self._dialed = Counter[str]()
 
-    def dial(self, address: str, on_message: Handler) -> OutgoingConnection | None:
-        """Begin to connect. Returns None while the host name is being looked up. If the name has several IP addresses,
-        each call tries the next one. Raises `ReplidictError` if the attempt fails at once."""
+    def resolve(self, address: str) -> list[Target] | None:
+        """Return the socket addresses of an address, or None while its name is being looked up. Raises
+        `ReplidictError` if there are none that this process may use."""
         host, port = split_address(address)
         if self._security.loopback_only and not is_loopback(host):
             raise ReplidictError("it is not a loopback address, so connecting to it needs secret= or tls=")
-        targets = numeric(host, port)
-        if not targets:
-            if address not in self._lookups:
-                self._lookups[address] = CallInThread(partial(look_up, host, port), "replidict-lookup")
-            if not self._lookups[address].done():
-                return None
-            targets = self._lookups.pop(address).result()
-        self._dialed[address] += 1
+        if targets := numeric(host, port):
+            return targets
+        if address not in self._lookups:
+            self._lookups[address] = CallInThread(partial(look_up, host, port), "replidict-lookup")
+        return self._lookups.pop(address).result() if self._lookups[address].done() else None
+
+    def dial(self, address: str, target: Target, on_message: Handler) -> OutgoingConnection:
+        """Begin to connect to one target of an address. Raises `ReplidictError` if the attempt fails at once."""
         try:
-            sock = dial(targets[(self._dialed[address] - 1) % len(targets)])
+            sock = dial(target)
         except OSError as error:
             raise ReplidictError(reason(error)) from error
         with suppress(SecurityError, OSError):  # the old certificates stay in use
             self._security.read_if_replaced()
         me = NodeIdentity("", "", "", keeps_copy=True)
         session = WireSession(me, self._security, b"", called=address, max_frame_bytes=FRAME_MAX)
-        connection = SocketConnection(sock, session, host, address, deadline=inf)
+        connection = SocketConnection(sock, session, split_address(address)[0], address, deadline=inf)
         self._traffic.add(connection)
         return OutgoingConnection(self._traffic, connection, on_message)
 

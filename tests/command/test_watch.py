@@ -17,12 +17,22 @@ from unittest.mock import Mock
 import pytest
 
 from replidict import HistoryLost, Options, SecurityError
-from replidict.client import Client, Seen, follow
+from replidict.client import Client, Seen, UnreachableError, follow
 from replidict.machine.codec import decode, decode_key, encode, encode_key
 from replidict.protocol.client_messages import EncodedEvent, EventsAnswer, WatchRequest
 from replidict.security import security_for
 from replidict.server import request_handler
-from tests.support.clusters import Dict, cluster, credentials, free_addresses, leader_of, open_member, wait_until
+from tests.support.clusters import (
+    Dict,
+    cluster,
+    credentials,
+    free_addresses,
+    leader_of,
+    node_of,
+    open_member,
+    wait_until,
+    wire_of,
+)
 from tests.support.command import run
 from tests.support.serving import COMMAND, environment
 
@@ -157,6 +167,41 @@ def seen(node: Dict, count: int, after: int = 0) -> list[Seen]:
     changes = follow(lambda to=first: connected(to), key=None, prefix=None, after=after, moved=Mock())
     with closing(changes):  # type: ignore[type-var]  # it is a generator
         return list(islice((change for change in changes if change.events), count))
+
+
+def test_a_node_that_is_cut_off_is_avoided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch leaves a node that answers but gets no changes, and a command that is given several nodes skips it."""
+    monkeypatch.setattr("replidict.client.CHECK_EVERY", 0.0)
+    with cluster(tmp_path, timeout=60) as nodes:
+        leader = leader_of(nodes)
+        odd, moved = next(node for node in nodes if node is not leader), Mock()
+        changes = follow(lambda to="": connected(to or address(odd)), key=None, prefix=None, after=None, moved=moved)
+        with closing(changes):
+            assert next(changes).events == []
+            others = {address(node) for node in nodes} - {address(odd)}
+            node_of(odd).call_and_wait(lambda: wire_of(odd).cut(others))
+            revision = leader.set("k", 1)
+            assert next(change for change in changes if change.events).revision == revision
+        assert "is cut off" in moved.call_args.args[0]
+        done = run(f"{address(odd)},{address(leader)}", "get", "k")
+        assert done.stdout == "1\n", done.stderr
+
+
+def test_a_learned_address_of_another_cluster_is_skipped(nodes: list[Dict], tmp_path: Path) -> None:
+    """The address of a member may mean another machine here. A watch never continues with that machine's changes."""
+    with cluster(tmp_path / "other", 1) as [other]:
+        other["k"] = "foreign"
+        first = connected(address(nodes[0]))
+        first.timeout = 0.1
+
+        def connect(to=None):
+            return first if to is None else connected(address(other) if to == address(nodes[1]) else to)
+
+        changes = follow(connect, key=None, prefix=None, after=None, moved=Mock())
+        next(changes)
+        nodes[0].close()
+        with pytest.raises(UnreachableError):
+            next(changes), next(changes)
 
 
 def test_the_other_members_refuse_the_credentials(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from replidict.errors import EncodingError, StorageError
 from replidict.machine import commands as cmd
-from replidict.machine import outcomes
+from replidict.machine import outcomes, term_ids
 from replidict.machine.codec import DEFAULT_CODEC, encode, encode_key
 from replidict.machine.outcomes import BatchApplied, Changes, Item, Refusal, Session, SessionOpened
 from replidict.machine.state_machine import _PERFORM, LoadedState, StateMachine
@@ -302,6 +302,37 @@ def test_the_session_used_longest_ago_ends(monkeypatch: pytest.MonkeyPatch) -> N
     assert changes.sessions[2] is None and changes.session_count == 3
     assert results(machine, batch(1, put("b", 1), session=2)) is Refusal.NO_SESSION
     assert results(machine, batch(2, put("b", 1), session=1)) == [2]
+
+
+@pytest.mark.parametrize(("level", "kept"), [(4, 1024), (5, 1500)])
+def test_more_sessions_are_kept_from_level_5_on(level: int, kept: int) -> None:
+    """Before then, members of release 0.4.0 may be applying the same log."""
+    machine = opened(0)
+    apply_next(machine, cmd.encode(cmd.RaiseLevel(level)))
+    for _ in range(1500):
+        apply_next(machine, cmd.encode(cmd.OpenSession(NONCE)))
+    assert len(machine.sessions) == kept
+
+
+def test_a_closed_session_leaves_nothing() -> None:
+    """A session can close itself or another one. Its batches are then refused, and not applied again."""
+    machine = opened(2)
+    last = batch(1, put("a", 1), cmd.CloseSession(2), cmd.CloseSession(2), cmd.CloseSession(1), session=1)
+    assert results(machine, last) == [1, True, False, True]
+    assert machine.sessions == {} and machine.take_changes().sessions == {1: None, 2: None}
+    assert results(machine, last) is Refusal.NO_SESSION and machine.revision == 1
+
+
+def test_the_ids_of_the_latest_terms_are_kept() -> None:
+    """An entry before the first id has an empty one, until so many terms have passed that it can't be told."""
+    machine = opened(1)
+    apply_next(machine, cmd.encode(cmd.BeginTerm("a")))
+    apply_next(machine, cmd.NO_OP)
+    assert [machine.term_ids.at(index) for index in (1, 2, 3)] == ["", "a", "a"]
+    for number in range(term_ids.KEPT):
+        apply_next(machine, cmd.encode(cmd.BeginTerm(str(number))))
+    loaded = term_ids.TermIds(machine.take_changes().system_rows[term_ids.ROW])
+    assert [loaded.at(index) for index in (1, 3, 4, 5)] == [None, None, "0", "1"]
 
 
 def test_a_retry_does_not_keep_a_session_alive(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,17 +3,22 @@
 import asyncio
 import os
 import shutil
+import socket
 import sys
-from contextlib import ExitStack, contextmanager
+import time
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 import replidict
 from replidict import ClosedError, ReplicatedDict, ReplidictError, SecurityError, StorageError
+from replidict.copy import leases
 from replidict.protocol import copy_messages as msg
 from replidict.protocol.client_messages import GetStatusRequest
 from replidict.remote.connected_runner import link_of
+from replidict.security import split_address
 from replidict.server import copy_feed
 from replidict.storage.offline import survivors
 from replidict.transport import admission, process_connections, tcp_transport
@@ -31,9 +36,12 @@ from tests.support.clusters import (
     wait_until,
 )
 from tests.support.internals import copy_of, runner_of
+from tests.support.share import count, is_free, served, worker
 from tests.support.wire import SECRET, given
 
 LONG = 60.0
+
+ONLY_POSIX = pytest.mark.skipif(sys.platform == "win32", reason="there is no fork, and no share=True")
 
 
 @contextmanager
@@ -172,20 +180,65 @@ def test_another_cluster_at_the_same_address(tmp_path, change):
         assert "b" not in node
 
 
-def test_a_cluster_that_was_rolled_back(tmp_path):
+@pytest.mark.parametrize("writes", [0, 40], ids=["shorter log", "longer log"])
+@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX)])
+def test_a_cluster_that_was_rolled_back(tmp_path, how, writes):
     """If a node comes back from an old copy of its directory, the process stops instead of mixing two histories."""
-    with single(tmp_path / "n") as (node, address):
+    path, [address, elsewhere] = tmp_path / "n", free_addresses(2)
+    with single(path, address) as (node, _):
         node["a"] = 0
-    shutil.copytree(tmp_path / "n", tmp_path / "old")
+    shutil.copytree(path, tmp_path / "old")
+    with single(tmp_path / "old", address, listen=elsewhere) as (node, _):
+        for number in range(writes):
+            node["b"] = number
+    serving = partial(served if how == "attach" else ReplicatedDict, path, address=address)
     with ExitStack() as stack:
-        with single(tmp_path / "n", address):
-            d, stopped = stack.enter_context(connect(address)), []
-            d.on_stop(stopped.append)
+        with serving():
+            d = stack.enter_context(connect(address) if how == "connect" else ReplicatedDict.attach(path, timeout=LONG))
+            d.on_stop((stopped := []).append)
             for number in range(20):
                 d["a"] = number
-        stack.enter_context(single(tmp_path / "old", address))
+        shutil.rmtree(path)
+        (tmp_path / "old").rename(path)
+        stack.enter_context(serving())
         wait_until(lambda: bool(stopped), "the process has stopped")
         assert "has lost writes that this process has seen" in str(stopped[0])
+
+
+@pytest.mark.parametrize("how", ["member", "connect", pytest.param("share", marks=ONLY_POSIX)])
+def test_a_closed_dict_leaves_no_session(tmp_path, how):
+    """A session would keep the values that its process has popped last."""
+    [address] = free_addresses(1)
+    open_node = partial(ReplicatedDict, tmp_path / "n", address=address, timeout=LONG, share=how == "share")
+    with open_node() as node, connect(address) if how == "connect" else nullcontext(node) as d:
+        d["task"] = "private"
+        assert d.pop("task") == "private"
+    with open_node(share=False) as node:
+        node.barrier()
+        assert node_of(node).machine.sessions == {}
+
+
+@ONLY_POSIX
+def test_a_killed_attached_process_leaves_no_session(tmp_path):
+    with served(tmp_path / "n") as node, worker(tmp_path / "n") as other:
+        other.do(count, "n", 1)
+        sessions = node_of(node).machine.sessions
+        [session] = sessions
+        other.kill()
+        wait_until(lambda: session not in sessions, "the node has closed the session")
+
+
+def test_a_renewal_overtakes_what_is_stuck(tmp_path, monkeypatch):
+    """No command that the process sends on its main connection arrives any more, but its lease is renewed."""
+    monkeypatch.setattr(leases, "RENEW_AFTER", 0.001)
+    monkeypatch.setattr(leases, "OVERDUE_AFTER", 0.001)
+    with single(tmp_path / "n", secret=SECRET) as (_, address), connect(address, secret=SECRET) as d:
+        copy = copy_of(d)
+        lease, _ = copy.leases.ask(LONG)
+        wait_until(lambda: lease.granted, "the lease is granted")
+        copy.call_and_wait(lambda: monkeypatch.setattr(link_of(copy), "send", lambda command: True))
+        stuck_at = copy.clock()
+        wait_until(lambda: lease.counts_from > stuck_at, "the lease is renewed")
 
 
 def test_connect_needs_level_4(tmp_path, monkeypatch):
@@ -243,7 +296,7 @@ def test_sending_the_state_does_not_hold_up_the_node(tmp_path, monkeypatch, sent
     assert order.count("R") == 21 and "RR" not in order
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="there is no fork")
+@ONLY_POSIX
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_has_its_own_connection(tmp_path):
     """It shares neither the session nor the locks of its parent."""
@@ -257,6 +310,45 @@ def test_a_forked_child_has_its_own_connection(tmp_path):
         assert os.waitpid(child, 0)[1] == 0
         assert d.increment("n") == 3
         d.set("done", True, fence=held)
+
+
+@ONLY_POSIX
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_waits_while_its_copy_is_arriving(tmp_path, monkeypatch):
+    """As `connect` does, it doesn't give up on a download that takes longer than the timeout."""
+    monkeypatch.setattr(copy_feed, "CHUNK_BYTES", 1)
+    with single(tmp_path / "n") as (node, address), connect(address) as d:
+        node.update(dict.fromkeys(range(3)))
+        if (child := os.fork()) == 0:
+            try:
+                copy, late = copy_of(d), [0.0]
+                handle, copy.clock = copy.on_message, lambda: late[0]
+
+                def on_message(message):
+                    if isinstance(message, msg.Rows):
+                        late[0] += 10 * LONG
+                        time.sleep(0.1)
+                    handle(message)
+
+                copy.on_message = on_message
+                os._exit(0 if len(d) == 3 else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("how", ["connect", pytest.param("attach", marks=ONLY_POSIX), "join"])
+def test_waiting_for_a_node_can_be_cancelled(tmp_path, how):
+    """The port accepts connections but never answers. Without the cancellation, each call would wait for an hour."""
+    silent, own = free_addresses(2)
+    opening = {
+        "connect": lambda: replidict.aio.connect(silent, timeout=3600),
+        "attach": lambda: replidict.aio.attach(tmp_path, timeout=3600),
+        "join": lambda: replidict.aio.open(tmp_path, address=own, join=silent, timeout=3600),
+    }[how]
+    with socket.create_server(split_address(silent)), pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(opening(), 0.3))
+    assert is_free(tmp_path)
 
 
 def test_asyncio(tmp_path):

@@ -23,6 +23,8 @@ def needed(command: bytes) -> int:
             return level
         case cmd.Batch(operations=operations):
             return max((operation.level for operation in operations), default=1)
+        case cmd.BeginTerm():
+            return 5
         case cmd.AutopilotConfiguration():
             return 4
         case other:

@@ -6,6 +6,7 @@ Rules:
 2. Frames arrive in order, after a delay. In a blocked direction they wait, as with TCP. A paused receiver finds them
    when it resumes.
 3. If a node's process ends, its connections are closed. If its machine loses power, they just go silent.
+4. `Network.bandwidth` limits each connection. A frame waits for those before it, and its bytes arrive gradually.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from replidict.copy.locks import HELD, LockSpec
 from replidict.errors import ReplidictError, StorageError
 from replidict.machine.codec import DEFAULT_CODEC
 from replidict.node.admin import ClusterAdmin
@@ -26,9 +28,11 @@ from replidict.server.connected_processes import ConnectedProcesses
 from replidict.testing.simulator.loop import Timer
 from replidict.testing.simulator.machine import Machine, World
 from replidict.transport.framing import WireError
+from tests.simulator.scenarios import until
 
 FULL_FRAMES = 50
 RETRANSMIT_AFTER = 0.05
+PACKET_BYTES = 5_000
 
 
 class SimulatedEnd:
@@ -41,7 +45,7 @@ class SimulatedEnd:
     ) -> None:
         self._world, self._rng, self.name, self._clock, self.run = world, rng, name, clock, run
         self.dead, self.why, self.received_at, self.opened = False, "", 0.0, False
-        self.unread = 0
+        self.unread, self._free_at = 0, 0.0
         self._in_flight: deque[Callable[[], None]] = deque()
         self.listen(lambda body: None, lambda: None)
 
@@ -64,6 +68,11 @@ class SimulatedEnd:
     def send(self, body: bytes) -> None:
         if not self.dead:
             self.unread += 1
+            if rate := self._world.network.bandwidth.get((self.name, self.other.name)):  # rule 4
+                self._free_at = max(self._free_at, self._world.loop.now)
+                for _ in range(len(body) // PACKET_BYTES):
+                    self._free_at += PACKET_BYTES / rate
+                    self.post(self.other._hear)
             self.post(partial(self.other._receive, bytearray(body)))
 
     def close(self, why: str = "closed") -> None:
@@ -76,6 +85,7 @@ class SimulatedEnd:
         """Have the owner of the other end call a function, after everything that was posted before (rule 2)."""
         self._in_flight.append(event)
         delay = self._world.network.slow.get((self.name, self.other.name), 0.0)
+        delay += max(self._free_at - self._world.loop.now, 0.0)
         self._world.loop.after(delay + self._rng.uniform(0.0002, 0.01), self._arrive)
 
     def _arrive(self) -> None:
@@ -85,13 +95,16 @@ class SimulatedEnd:
         else:
             self.other.run(self._in_flight.popleft())
 
+    def _hear(self) -> None:
+        self.received_at = self._clock()
+
     def _receive(self, body: bytearray) -> None:
         was_full = self.other.full
         self.other.unread -= 1
         if was_full:
             self.other.run(self.other._on_activity)
         if not self.dead:
-            self.received_at = self._clock()
+            self._hear()
             try:
                 self._on_message(body)
             except WireError as error:
@@ -103,6 +116,8 @@ class Listeners:
 
     def __init__(self, world: World) -> None:
         self.world = world
+        self.names: dict[str, list[str]] = {}
+        """The machines behind each name that stands for several."""
         self.serving: dict[str, ConnectedProcesses] = {}
         self.ends: dict[str, list[SimulatedEnd]] = {address: [] for address in world.machines}
         for machine in world.machines.values():
@@ -158,7 +173,12 @@ class ConnectedProcess:
         self._timer: Timer | None = None
         no_poller: Any = None
         link = partial(
-            NetworkLink, addresses=addresses, network=lambda: (no_poller, self), clock=self.clock, rng=self.rng
+            NetworkLink,
+            addresses=addresses,
+            network=lambda: (no_poller, self),
+            clock=self.clock,
+            rng=self.rng,
+            timeout=10.0,
         )
         self.copy = RemoteCopy(DEFAULT_CODEC, Options(), self._wake, link)
         self._wake()
@@ -174,10 +194,13 @@ class ConnectedProcess:
     def true_time(self, shown: float) -> float:
         return (shown - self._offset) / self._rate
 
-    def dial(self, address: str, on_message: Callable[[bytearray], None]) -> SimulatedEnd:
+    def resolve(self, address: str) -> list[str]:
+        return self._listeners.names.get(address, [address])
+
+    def dial(self, address: str, target: str, on_message: Callable[[bytearray], None]) -> SimulatedEnd:
         end = SimulatedEnd(self._world, self.rng, self.name, self.clock, self.run)
         end.listen(on_message, lambda: None)
-        self._listeners.connect(end, address, self.rng)
+        self._listeners.connect(end, target, self.rng)
         return end
 
     def tick(self) -> None:
@@ -187,6 +210,12 @@ class ConnectedProcess:
         """Call a function before the next step."""
         self._inbox.append(function)
         self._wake()
+
+    def move_to(self, listeners: Listeners) -> None:
+        """Carry on in another world, whose machines have the same addresses. Its time must not be earlier."""
+        assert listeners.world.loop.now >= self._world.loop.now
+        self._listeners, self._world, self._timer = listeners, listeners.world, None
+        self.run(partial(self.link.move_on, "it was away"))
 
     def resume(self) -> None:
         self.paused = False
@@ -213,3 +242,24 @@ class ConnectedProcess:
         for check in self.after_step:
             check()
         self._wake(min(max(self.copy.idle_until() - self.clock(), 0.0) / self._rate, 1.0))
+
+
+def connected(listeners, address, name="client", **how):
+    process = ConnectedProcess(listeners, name, [address], **how)
+    until(listeners.world, lambda: process.copy.is_readable, "it has its copy")
+    return process
+
+
+def wait(cluster, seconds):
+    cluster.loop.run_until(cluster.loop.now + seconds)
+
+
+def both_ways(address, others):
+    return [pair for other in others if other != address for pair in ((address, other), (other, address))]
+
+
+def hold_lock(cluster, process):
+    request = process.copy.locks.request(spec := LockSpec(process.name, 10.0, False, 0, ""), lambda: None)
+    process.copy.locks.ask(request, spec, True)
+    until(cluster, lambda: request.state is HELD, "it holds the lock")
+    return request

@@ -1,6 +1,7 @@
 """Connected processes keep their promises while their nodes and the leader are killed, paused and partitioned."""
 
 import random
+from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -9,7 +10,6 @@ from itertools import count
 import pytest
 
 from replidict.copy.calls import is_recent
-from replidict.copy.locks import HELD, LockSpec
 from replidict.copy.proposals import Write
 from replidict.copy.reads import Read
 from replidict.copy.watch_history import Cursor, Interest
@@ -17,8 +17,10 @@ from replidict.errors import HistoryLost, StorageError
 from replidict.machine import commands as cmd
 from replidict.machine.codec import decode, encode, encode_key
 from replidict.options import Options
+from replidict.remote.network_link import SEARCH_FOR
+from replidict.runtime.logging_thread import LogThrottle
 from replidict.server import connected_processes
-from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners
+from tests.simulator.connected import FULL_FRAMES, ConnectedProcess, Listeners, both_ways, connected, hold_lock, wait
 from tests.simulator.run_under_faults import new_cluster
 from tests.simulator.scenarios import a_leader, leader, put, until
 from tests.support.history import Operation
@@ -37,20 +39,6 @@ def started(seed=1, nodes=3, **options):
         cluster.start()
         a_leader(cluster)
         yield cluster, listeners
-
-
-def connected(listeners, address, name="client", **how):
-    process = ConnectedProcess(listeners, name, [address], **how)
-    until(listeners.world, lambda: process.copy.is_readable, "it has its copy")
-    return process
-
-
-def wait(cluster, seconds):
-    cluster.loop.run_until(cluster.loop.now + seconds)
-
-
-def both_ways(address, others):
-    return [pair for other in others if other != address for pair in ((address, other), (other, address))]
 
 
 def inject(cluster, machine, fault, clients):
@@ -129,13 +117,6 @@ class User:
         increment = cmd.Increment(encode_key("count"), encode(1), encode(0))
         write = Write(cmd.Put(encode_key(key), encode(value)) if kind == "set" else increment, 100, done)
         self.copy.proposals.submit(write)
-
-
-def hold_lock(cluster, process):
-    request = process.copy.locks.request(spec := LockSpec(process.name, 10.0, False, 0, ""), lambda: None)
-    process.copy.locks.ask(request, spec, True)
-    until(cluster, lambda: request.state is HELD, "it holds the lock")
-    return request
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -274,5 +255,62 @@ def test_a_reused_address_does_not_stop_a_process(monkeypatch):
         one.crash()
         until(cluster, lambda: process.link.address == three.address, "it has skipped the other cluster")
         three.crash()
+        wait(cluster, 10.0)
+        assert process.copy.failure is None, "it was never given that address, which may mean another machine here"
+        one.start()
+        foreign.add(one.node)
         until(cluster, lambda: process.copy.failure is not None, "it has stopped")
         assert "another cluster" in str(process.copy.failure)
+
+
+def test_processes_spread_over_the_members():
+    """They do so at the start, although all have the same list, and again after a failover."""
+    with started() as (cluster, listeners):
+        processes = [ConnectedProcess(listeners, f"c{number}", list(cluster.machines)) for number in range(60)]
+        wait(cluster, 0.5)
+        before = [each.link.address for each in processes]
+        assert len(Counter(before)) == 3 and min(Counter(before).values()) >= 12
+        (lost := cluster.machines[before[0]]).crash()
+        wait(cluster, 1.5)
+        moved = Counter(each.link.address for each, was in zip(processes, before, strict=True) if was == lost.address)
+        assert len(moved) == 2 and lost.address not in moved and min(moved.values()) >= moved.total() / 4
+
+
+def test_a_name_stands_for_all_its_machines():
+    """Machines that are switched off cost a moment each, as they do in a list."""
+    with started(nodes=5) as (cluster, listeners):
+        listeners.names["dict:7000"] = list(cluster.machines)
+        for machine in [each for each in cluster.machines.values() if each is not leader(cluster)][:2]:
+            machine.crash(silently=True)
+        processes = [ConnectedProcess(listeners, f"c{number}", ["dict:7000"]) for number in range(20)]
+        until(cluster, lambda: all(each.copy.is_readable for each in processes), "all have their copy", seconds=1.2)
+
+
+def test_without_a_current_node_an_old_copy_is_shown_with_a_warning(monkeypatch):
+    lines = []
+    monkeypatch.setattr(LogThrottle, "log", lambda self, key, now, text, *_, **__: lines.append(text))
+    with started() as (cluster, listeners):
+        first, *others = cluster.machines.values()
+        connected(listeners, first.address, "early")
+        assert not any("up to date" in line for line in lines)
+        for other in others:
+            other.crash(silently=True)
+        wait(cluster, 3.0)
+        late = ConnectedProcess(listeners, "late", [first.address])
+        until(cluster, lambda: late.copy.is_readable, "it has a copy", seconds=SEARCH_FOR + 0.5)
+        assert sum("has found no node that is up to date" in line for line in lines) == 1
+
+
+def test_a_long_heartbeat_interval_is_no_lag():
+    """The copy of a follower always looks old then, but no process leaves it."""
+    with new_cluster(1, 3, Options(heartbeat=4.0, election_timeout=20.0)) as cluster:
+        listeners = Listeners(cluster)
+        cluster.start()
+        wait(cluster, 60.0)
+        first = a_leader(cluster)
+        follower = next(each for each in cluster.machines.values() if each is not first)
+        process = connected(listeners, follower.address)
+        for number in range(10):
+            put(first, number)
+            wait(cluster, 3.0)
+        assert process.link.address == follower.address and len(listeners.ends[follower.address]) == 1

@@ -28,6 +28,7 @@ from __future__ import annotations
 
 from tests.simulator.mutants import (
     autopilot,
+    connected,
     connections,
     coordination,
     digest_comparison,
@@ -47,6 +48,7 @@ __all__ = [
     "STORY_OPTIONS",
     "Mutant",
     "autopilot",
+    "connected",
     "connections",
     "coordination",
     "digest_comparison",

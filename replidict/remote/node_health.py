@@ -1,0 +1,68 @@
+"""Tells whether the node of a connected process is current, which a node that answers need not be.
+
+Rules:
+
+1. A node is current if its answer to a ping says that its copy is recent.
+2. Otherwise, it may only have a long heartbeat interval, or be applying entries. So the process requests a read index,
+   and the node is current once it has applied the log up to there.
+3. The lag is counted in the timestamps of answered pings. So a slow line between process and node is no lag.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from replidict.protocol import copy_messages as msg
+
+RECENT = 1.0
+"""A copy is current if it includes all writes that were acknowledged this many seconds ago."""
+
+
+class NodeHealth:
+    """What one connection has shown about its node. All times are on this process's clock."""
+
+    def __init__(self) -> None:
+        self.first_current: int | None = None
+        """A copy that has applied the log up to this index was current at some time since the connection was made."""
+        self.doubted_at: float | None = None
+        """Since when the node has had to prove that it is current, or None."""
+        self._read_index: int | None = None
+        self._echo = -inf
+
+    @property
+    def lag(self) -> float:
+        """For how many seconds the node has failed to prove that it is current (rule 3)."""
+        return 0.0 if self.doubted_at is None else max(self._echo - self.doubted_at, 0.0)
+
+    @property
+    def needs_read_index(self) -> bool:
+        """Whether to request a read index, and to pass it to `on_read_index`."""
+        return self.doubted_at is not None and self._read_index is None
+
+    def on_pong(self, pong: msg.Pong, now: float) -> None:
+        """Judge the node by its answer to a ping."""
+        if pong.echo < self._echo:
+            return  # it was overtaken on the side connection
+        self._echo = pong.echo
+        applied = pong.index if pong.applied is None else pong.applied
+        if pong.age <= RECENT:
+            self._note_current(pong.index)
+        if pong.age <= RECENT or (self._read_index is not None and applied >= self._read_index):
+            self.doubted_at = self._read_index = None
+        elif self.doubted_at is None:
+            self.doubted_at = now
+
+    def on_read_index(self, index: int | None) -> None:
+        """Note the index that the node must reach (rule 2)."""
+        if index is not None and self.needs_read_index:
+            self._read_index = index
+            self._note_current(index)
+
+    def excuse(self, seconds: float) -> None:
+        """Don't count these seconds as lag, because the node had no leader or this process did not run."""
+        if self.doubted_at is not None:
+            self.doubted_at += seconds
+
+    def _note_current(self, index: int) -> None:
+        if self.first_current is None:
+            self.first_current = index

@@ -1,0 +1,228 @@
+"""Looks for a node that a connected process can use. This module has no sockets or clock of its own.
+
+Rules:
+
+1. An address stands for all the hosts that its name resolves to. Each of them is tried separately.
+2. The host that was tried longest ago comes first, and chance decides between new ones. So processes spread over the
+   members, both when they start and after a failover.
+3. If a host doesn't answer promptly, the next is tried as well, and the first connection that opens is used.
+4. A node of another cluster refuses the process. That may just be a reused address, so the copy stops only once all
+   other hosts have failed, too. An address that was only learned from a node may mean something else on this machine,
+   as `localhost` does behind a tunnel. Its refusal counts only if it has accepted this process before.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Protocol
+
+from replidict.errors import ReplidictError, SecurityError, StorageError
+from replidict.transport.framing import FrameConnection
+
+NEXT_ATTEMPT_AFTER = 0.4  # how long an attempt to connect runs alone, in seconds
+ATTEMPT_TIMEOUT = 5.0  # seconds
+RETRY_PAUSE = 0.25  # seconds before a host that has failed is tried again
+LOOKUP_INTERVAL = 0.02  # how often to check whether a host name has been looked up, in seconds
+LOOKUP_VALID = 1.0  # seconds before a name is looked up again, if a node is needed
+LOOKUP_WAIT = 0.1  # how long the first attempt waits for new names, so that the quickest doesn't get all processes
+
+
+class DialedConnection(FrameConnection, Protocol):
+    """A connection that this process opens."""
+
+    @property
+    def received_at(self) -> float:
+        """When the last bytes arrived, on this process's clock."""
+
+    def is_open(self) -> bool:
+        """Whether both sides have authenticated. Raises `ReplidictError` if that has failed."""
+
+
+class Dialer(Protocol):
+    """Opens connections without blocking."""
+
+    def resolve(self, address: str) -> Sequence[Any] | None:
+        """Return the targets that an address stands for. Returns None while its name is being looked up, and must then
+        be called again. Raises `ReplidictError` if there are none."""
+
+    def dial(self, address: str, target: Any, on_message: Callable[[bytearray], None]) -> DialedConnection:
+        """Begin to connect to one target of an address. Raises `ReplidictError` if the attempt fails at once."""
+
+    def tick(self) -> None:
+        """Release the connections that were closed."""
+
+
+@dataclass(eq=False)
+class Host:
+    """One target, and the first address that stands for it."""
+
+    address: str
+    target: Any
+    tried_at: float = -inf
+    retry_at: float = -inf
+    failure: ReplidictError | None = None
+    attempt: DialedConnection | None = None
+
+
+@dataclass
+class _Name:
+    targets: Sequence[Any] = ()
+    failure: ReplidictError | None = None
+    valid_until: float = -inf
+    asked_at: float | None = None  # set during a lookup
+
+
+class NodeSearch:
+    """The hosts that a process knows, and its attempts to connect to them."""
+
+    def __init__(
+        self, given: Sequence[str], dialer: Dialer, rng: random.Random, on_message: Callable[[bytearray], None]
+    ) -> None:
+        self.given, self._dialer, self._rng, self._on_message = given, dialer, rng, on_message
+        self.addresses = list(given)
+        """The given addresses, followed by those that were learned from a node."""
+        self.trusted = set(given)
+        """The addresses that are known to mean this cluster (rule 4)."""
+        self._names: dict[str, _Name] = {}
+        self._hosts: dict[Any, Host] = {}  # by target
+        self._attempt_at = -inf
+
+    # -- any thread ---------------------------------------------------------------------------------------------------
+
+    def _failures(self, address: str) -> list[ReplidictError | None]:
+        """Return why each host of an address has failed, with None for those that have not."""
+        name, hosts = self._names.get(address, _Name()), self._hosts
+        return [hosts[each].failure for each in name.targets if each in hosts] or [name.failure]
+
+    @property
+    def all_have_failed(self) -> bool:
+        """Whether every host has failed since a node last accepted this process."""
+        return all(None not in self._failures(address) for address in self.addresses)
+
+    def _trusted_failure(self, kind: type[ReplidictError]) -> tuple[str, ReplidictError] | None:
+        trusted = [address for address in self.addresses if address in self.trusted]
+        return next(((at, each) for at in trusted for each in self._failures(at) if isinstance(each, kind)), None)
+
+    @property
+    def was_denied(self) -> bool:
+        """Whether an attempt has failed because of the secret or the certificates."""
+        return self._trusted_failure(SecurityError) is not None
+
+    def reasons(self) -> str:
+        """Return why each address has failed, for an error message."""
+
+        def why(address: str) -> str:
+            return " / ".join(dict.fromkeys(str(each or "no answer yet") for each in self._failures(address)))
+
+        return "; ".join(f"{address}: {why(address)}" for address in self.addresses)
+
+    # -- the copy's thread --------------------------------------------------------------------------------------------
+
+    def has_other(self, host: Host) -> bool:
+        """Whether there may be another host to try."""
+        names = [self._names.get(address) for address in self.addresses]
+        return any(name is None or [*name.targets] != [host.target] for name in names)
+
+    @property
+    def has_untried(self) -> bool:
+        """Whether any host has never been tried, or has yet to answer its first attempt."""
+        names = [self._names.get(address) for address in self.addresses]
+        if any(name is None or name.valid_until == -inf for name in names):
+            return True
+        return any(host.tried_at == -inf or (host.attempt and not host.failure) for host in self._hosts.values())
+
+    def due(self, now: float) -> float:
+        """Return when `step` must be called next, if no connection opens or fails before."""
+        if any(name.asked_at is not None for name in self._names.values()):
+            return now + LOOKUP_INTERVAL
+        retry_at = min((host.retry_at for host in self._hosts.values() if host.attempt is None), default=inf)
+        return max(self._attempt_at, retry_at)
+
+    def step(self, now: float) -> tuple[Host, DialedConnection] | None:
+        """Begin another attempt if one is due, and return a connection that has opened. The other attempts continue
+        until `end_attempts` is called. Raises `StorageError` if the process's cluster is gone (rule 4)."""
+        self._resolve(now)
+        ready = [host for host in self._hosts.values() if host.attempt is None and now >= host.retry_at]
+        if ready and now >= self._attempt_at and not self._awaits_names(now):
+            self._begin_attempt(min(ready, key=lambda host: (host.tried_at, self._rng.random())), now)
+        for host in self._hosts.values():
+            if (connection := host.attempt) is not None:
+                try:
+                    if connection.is_open():
+                        host.attempt = None
+                        return host, connection
+                    if now >= host.tried_at + ATTEMPT_TIMEOUT:
+                        raise ReplidictError(f"no answer within {ATTEMPT_TIMEOUT:g} s")
+                except ReplidictError as error:
+                    self.fail(host, error, now)
+        if self.all_have_failed and (refusal := self._trusted_failure(StorageError)) is not None:
+            raise StorageError(f"the node {refusal[0]} refuses this process: {refusal[1]}")
+        return None
+
+    def _resolve(self, now: float) -> None:
+        """Bring the list of hosts up to date. A name keeps its old targets until a lookup succeeds."""
+        self._names = names = {address: self._names.get(address) or _Name() for address in self.addresses}
+        hosts: dict[Any, Host] = {}
+        for address, name in names.items():
+            if now >= name.valid_until:
+                self._look_up(address, name, now)
+            for target in name.targets:
+                hosts.setdefault(target, self._hosts.get(target) or Host(address, target))
+        for target in self._hosts.keys() - hosts.keys():
+            _end_attempt(self._hosts[target])
+        self._hosts = hosts
+
+    def _look_up(self, address: str, name: _Name, now: float) -> None:
+        try:
+            if (targets := self._dialer.resolve(address)) is None:
+                name.asked_at = now if name.asked_at is None else name.asked_at
+                return
+            name.targets, name.failure = targets, None
+        except ReplidictError as error:
+            name.failure = error
+        name.asked_at, name.valid_until = None, now + (LOOKUP_VALID if name.targets else RETRY_PAUSE)
+
+    def _awaits_names(self, now: float) -> bool:
+        new = [name for name in self._names.values() if name.valid_until == -inf]
+        return any(name.asked_at is not None and now < name.asked_at + LOOKUP_WAIT for name in new)
+
+    def _begin_attempt(self, host: Host, now: float) -> None:
+        host.tried_at, self._attempt_at = now, now + NEXT_ATTEMPT_AFTER
+        try:
+            host.attempt = self._dialer.dial(host.address, host.target, self._on_message)
+        except ReplidictError as error:
+            self.fail(host, error, now)
+
+    def fail(self, host: Host, error: ReplidictError, now: float) -> None:
+        """Note why a host can't be used, and go on to the next one."""
+        _end_attempt(host)
+        host.failure, host.tried_at, host.retry_at = error, now, now + RETRY_PAUSE
+        self._attempt_at = -inf
+
+    def on_accepted(self, host: Host) -> None:
+        """Forget all failures, because a node has accepted this process."""
+        self.trusted.add(host.address)
+        for each in self._hosts.values():
+            each.failure = None
+        for name in self._names.values():
+            name.failure = None
+
+    def on_pause(self, seconds: float) -> None:
+        """Give the attempts more time, because this process did not run for so long."""
+        for host in self._hosts.values():
+            if host.attempt is not None:
+                host.tried_at += seconds
+
+    def end_attempts(self) -> None:
+        """Give up on the attempts that are still under way."""
+        for host in self._hosts.values():
+            _end_attempt(host)
+
+
+def _end_attempt(host: Host) -> None:
+    if host.attempt is not None:
+        host.attempt.close()
+        host.attempt = None

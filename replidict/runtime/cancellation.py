@@ -1,0 +1,63 @@
+"""Lets a coroutine that is cancelled end the blocking call that a thread makes for it, such as opening a dict.
+
+The thread's waits check for that themselves. In any other thread, the functions of this module do nothing.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TypeVar
+
+Returned = TypeVar("Returned")
+
+
+class Cancelled(BaseException):
+    """Ends a call whose caller no longer waits for it. Like `KeyboardInterrupt`, it passes all retry loops."""
+
+
+class Cancellation:
+    """The cancellation of one call."""
+
+    def __init__(self) -> None:
+        self.is_requested = False
+        self.sockets: list[socket.socket] = []
+
+    def run(self, function: Callable[[], Returned]) -> Returned:
+        """Call a function in this thread. It may raise `Cancelled` once `request` has been called."""
+        token = _current.set(self)
+        try:
+            return function()
+        finally:
+            _current.reset(token)
+
+    def request(self) -> None:
+        """End the call at its next wait, or at once if it is waiting for a socket."""
+        self.is_requested = True
+        for sock in self.sockets.copy():
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
+
+_current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
+
+
+def give_up_if_cancelled() -> None:
+    """Raise `Cancelled` if this thread's call was cancelled."""
+    if (cancellation := _current.get()) is not None and cancellation.is_requested:
+        raise Cancelled
+
+
+@contextmanager
+def interruptible(sock: socket.socket) -> Iterator[None]:
+    """Within this block, a cancellation shuts the socket down, which ends any wait for it as a lost connection does."""
+    cancellation = _current.get() or Cancellation()
+    cancellation.sockets.append(sock)
+    try:
+        if cancellation.is_requested:  # check after adding the socket: `request` does the reverse
+            raise ConnectionAbortedError("the call was cancelled")
+        yield
+    finally:
+        cancellation.sockets.remove(sock)
