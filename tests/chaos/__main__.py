@@ -3,7 +3,7 @@
     python -m tests.chaos NAME [--seconds 120] [--seed N] [--json FILE]
 
 NAME is one of: writes, watch, expiry, locks, transactions, increment, jobs, workers, growth, shared, servers,
-connected. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken;
+connected, crowd. Prints each fault, and at the end a summary as JSON. The exit status is 1 if a promise was broken;
 `violations` in the summary says which one, and how.
 """
 
@@ -51,6 +51,7 @@ CHAOS_TESTS: dict[str, list[Option]] = {
         ("--node-within", 1.5, "... after the node was killed"),
     ],
     "connected": [SECONDS, SEED],
+    "crowd": [("--clients", 1500, None), ("--each", 100, "clients in one process"), ("--rounds", 2, "writes of each")],
     "servers": [SECONDS, SEED, ("--only", "", "those whose names begin with this, as `gunicorn sync`")],
 }
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from replidict import ReplicatedDict
+from tests.chaos import crowd
 from tests.chaos.account import Account
 from tests.chaos.connected import check, run
 from tests.chaos.servers import WSGI
@@ -29,6 +30,11 @@ def test_a_short_run(tmp_path):
     found = run(tmp_path, seconds=0, seed=1, plan=plan)
     assert found["violations"] == []
     assert found["added and kept"] and found["counters"]["n"]["value"] and found["history"]["operations"]
+
+
+def test_a_small_crowd(tmp_path):
+    """Clients spread over the nodes, write exactly once although the leader is killed, and leave no session."""
+    assert crowd.run(tmp_path, clients=60, each=30, rounds=2)["violations"] == []
 
 
 @pytest.mark.parametrize("preload", [[], ["--preload"]], ids=["plain", "preload"])

@@ -1,0 +1,93 @@
+"""As many connected clients as three nodes accept, many of them in each process.
+
+All clients get the same list of addresses. In each round, each of them increments one counter. During the last round,
+the leader is killed and restarted.
+
+These are violations: a call fails; an increment is lost or applied twice; a node gets less than half its share of the
+clients; a client loses its session while it is open, or leaves it behind.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import resource
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from replidict import ReplicatedDict
+from tests.chaos.account import Account
+from tests.chaos.connected import Program
+from tests.support.internals import copy_of
+from tests.support.processes import leader, processes, start_all
+
+TIMEOUT = 300.0
+
+
+def run(root: Path, *, clients: int, each: int, rounds: int) -> dict[str, Any]:
+    """Run the chaos test and return its summary."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 4096), most))
+    account, totals = Account(), []
+    with processes(root) as nodes, ExitStack() as stack:
+        addresses = ",".join(node.address for node in nodes)
+        programs = []
+        for first in range(0, clients, each):
+            programs.append(Program(sys.executable, "-m", __name__, addresses, str(min(each, clients - first))))
+            stack.enter_context(programs[-1].process)
+            stack.callback(programs[-1].process.kill)
+
+        def send(line: str) -> None:
+            for program in programs:
+                program.send(line)
+
+        def receive() -> list[Any]:
+            return [answer for program in programs for answer in json.loads(program.receive())]
+
+        def sessions() -> int:
+            with ReplicatedDict.connect(addresses, timeout=TIMEOUT) as d:
+                if (total := d.get("n", linearizable=True)) != len(totals):
+                    account.violated(f"the counter is at {total} after {len(totals)} increments")
+                return len(copy_of(d).machine.sessions)
+
+        spread = Counter(receive())
+        account.say(f"connected: {dict(spread)}")
+        if min(spread[node.address] for node in nodes) < clients / len(nodes) / 2:
+            account.violated(f"the clients have not spread: {spread}")
+        for number in range(1, rounds + 1):
+            victim = leader(nodes) if number == rounds else None
+            send("write")
+            if victim is not None:
+                victim.kill()
+                start_all(nodes)
+            totals += receive()
+            account.say(f"round {number} is written")
+        if sorted(totals) != list(range(1, clients * rounds + 1)):
+            account.violated("the increments have not returned each number once")
+        if (opened := sessions()) < clients:
+            account.violated(f"{clients} clients have only {opened} sessions")
+        send("close")
+        receive()
+        # A session is opened twice if the first answer is late, and `close` waits only briefly.
+        if (left := sessions()) > opened - clients / 2:
+            account.violated(f"{left} of {opened} sessions are left")
+    figures = {"increments": len(totals), "spread": sorted(spread.values()), "sessions": [opened, left]}
+    return account.summary({"seconds": round(account.elapsed, 1), **figures})
+
+
+def _be_clients(addresses: str, count: int) -> None:
+    logging.disable()
+    with ThreadPoolExecutor(count) as pool, ExitStack() as stack:
+        dicts = [stack.enter_context(ReplicatedDict.connect(addresses, timeout=TIMEOUT)) for _ in range(count)]
+        print(json.dumps([d.status().address for d in dicts]), flush=True)
+        while sys.stdin.readline() == "write\n":
+            print(json.dumps(list(pool.map(lambda d: d.increment("n"), dicts))), flush=True)
+    print("[]", flush=True)
+
+
+if __name__ == "__main__":
+    _be_clients(sys.argv[1], int(sys.argv[2]))
