@@ -133,6 +133,10 @@ class Commit:
         self.writes: list[cmd.Write] = []
         self.whole: int | None = None
         """The revision that the dict must still have, or None if the command does not depend on the whole dict."""
+        self.prefixes: list[tuple[str, int, int]] = []
+        """The prefixes on which the command depends, as in `TransactUnder`."""
+        self.read_at = 0
+        """The revision at which these prefixes were read."""
 
     def expect(self, key: Hashable, revision: int | None) -> None:
         """Add a check that the key has this revision. If `revision` is None, the check is that the key is absent."""
@@ -187,6 +191,8 @@ class Commit:
         """Return all checks and writes as one operation, and its size in bytes. Raises `EncodingError` if it is too
         large."""
         operation = cmd.Transact(self.checks, self.writes, self.whole)
+        if self.prefixes:
+            operation = cmd.TransactUnder(self.checks, self.writes, prefixes=self.prefixes, read_at=self.read_at)
         return operation, self._size_of(operation)
 
     def _prepared(self, operation: cmd.Transact, fence: tuple[str, int] | None) -> Prepared:
@@ -208,13 +214,13 @@ class Commit:
 def conflict(
     keys: Sequence[Hashable], then: str = "nothing was written; run the transaction again"
 ) -> TransactionConflict:
-    """Return the error for a conflict on `keys`. No keys means a conflict on the whole dict. The message ends with
-    `then`."""
+    """Return the error for a conflict on `keys`. No keys means a conflict on a prefix or the whole dict. The message
+    ends with `then`."""
     if keys:
         what = ", ".join(brief(key) for key in keys[:SHOWN])
         what += f" and {len(keys) - SHOWN} more" if len(keys) > SHOWN else ""
     else:
-        what = "the dict, which the transaction counted or iterated over,"
+        what = "the dict or prefix, which the transaction counted or iterated over,"
     return TransactionConflict(f"{what} changed since the transaction read it: {then}", tuple(keys))
 
 
@@ -273,6 +279,9 @@ class TransactionState:
         commit = Commit(self.keyspace, self.codec)
         commit.checks = self.reads.checks
         commit.whole = self.reads.revision if self.reads.whole else None
+        if self.reads.prefixes:
+            commit.prefixes = [(str.__str__(prefix), *seen) for prefix, seen in self.reads.prefixes.items()]
+            commit.read_at = self.reads.revision
         commit.writes = [*self.jobs, *(operation for own in self.writes.values() for operation in own.operations)]
         commit.writes += map(cmd.Enqueue, self.entries)
         return commit
@@ -306,8 +315,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     Created by `ReplicatedDict.transaction` and `ReplicatedDict.transact`. It is a `MutableMapping`. It is not
     thread-safe. When the body ends, its writes are applied atomically, but only if no key that it read has changed
-    since. That includes keys that it looked up and found absent. If the body used `len`, iteration or `scan`, a change
-    to any key of the dict counts as a conflict.
+    since. That includes keys that it looked up and found absent. If the body used `len`, iteration or `scan`, adding,
+    changing or removing any key under the prefix of the view or the scan counts as a conflict.
 
     Example:
         >>> d.update(apples=3, pears=1)
@@ -512,9 +521,9 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     ) -> list[tuple[str, V]]:
         """Return the pairs whose keys are str and start with `prefix`, sorted by key: see `ReplicatedDict.scan`.
 
-        After a scan, the transaction conflicts with every concurrent write. To claim one of many keys, find it with
-        `ReplicatedDict.scan` before the transaction begins. Then the transaction only has to check that this key still
-        exists.
+        After a scan, the transaction conflicts with every concurrent write under the prefix, even beyond `limit`. To
+        claim one of many keys, find it with `ReplicatedDict.scan` before the transaction begins. Then the transaction
+        only has to check that this key still exists.
 
         Args:
             prefix: The prefix of the keys.
@@ -543,8 +552,8 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
             return after is None or (key < after if reverse else key > after)
 
         own = {key: mine for key, mine in self._own.items() if wanted(key)}
-        if (copy := self._reads.copy_with(prefix)) is not None:
-            base: list[tuple[str, Any]] = [(key, item) for key, item in copy.items() if wanted(key)]
+        if self._reads.can_depend_on(prefix) or self._reads.copy_with(prefix) is not None:
+            base: list[tuple[str, Any]] = [pair for pair in self._reads.everything(prefix).items() if wanted(pair[0])]  # type: ignore[misc]  # the wanted keys are str
         else:
             base = self._reads.page(prefix, after, None if limit is None else limit + len(own), reverse)
         found = {key: item for key, item in base if key not in own}
@@ -631,7 +640,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
     def popitem(self) -> tuple[K, V]:
         """Remove the most recently inserted pair, and return it.
 
-        The transaction then conflicts with every concurrent write.
+        The transaction then conflicts with every concurrent write to this dict or sub-dict.
 
         Raises:
             KeyError: The dict is empty.
@@ -736,7 +745,7 @@ class Transaction(Unpicklable, MutableMapping[K, V], Reversible[K]):
 
     @override
     def clear(self) -> None:
-        """Remove all keys. The transaction then conflicts with every concurrent write.
+        """Remove all keys. The transaction then conflicts with every concurrent write to this dict or sub-dict.
 
         Raises:
             ReplidictError: The transaction has ended.

@@ -454,6 +454,17 @@ class Transact(_Operation, frozen=True, tag=30):
         return [key for key, _ in self.checks] + [key for write in self.writes for key in write.named_keys()]
 
 
+class TransactUnder(Transact, frozen=True, kw_only=True, tag=59):
+    """A `Transact` that also depends on all str keys with some prefixes. If only these have changed, it returns an
+    empty list."""
+
+    level: ClassVar[int] = 5
+    prefixes: list[tuple[str, int, int]]
+    """Each prefix, with the number of its keys and the highest of their revisions when the transaction read them."""
+    read_at: int
+    """If the map still has this revision, the prefixes need not be checked."""
+
+
 class Expiring(_Operation, frozen=True, tag=11):
     """A write that makes the key expire after `ttl_ms` milliseconds or when the lease ends, whichever comes first.
 
@@ -491,7 +502,7 @@ class Fenced(_Operation, frozen=True, tag=12):
     level: ClassVar[int] = 2
     name: str
     token: int
-    operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact
+    operation: Put | Add | CompareAndSet | Replace | Expiring | Increment | Transact | TransactUnder
 
     @override
     def needed_level(self) -> int:
@@ -615,6 +626,7 @@ Operation: TypeAlias = (
     | Replace
     | Increment
     | Transact
+    | TransactUnder
     | Expiring
     | Fenced
     | Expire

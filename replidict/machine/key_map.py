@@ -533,15 +533,19 @@ class KeyMap:
         self._changes.rows.append(change)
         self._events.append(change)
 
+    def keys_under(self, prefix: str) -> list[Hashable]:
+        """Return the str keys with this prefix, in insertion order. Only the thread that changes the map may ask."""
+        if (found := self._few_under(prefix)) is not None:
+            return found
+        behind = prefix_end(prefix)
+        if behind is None:
+            return [key for key in self.items if type(key) is str and key >= prefix]
+        # Two comparisons are faster than calling `startswith`.
+        return [key for key in self.items if type(key) is str and prefix <= key < behind]
+
     def remove_under(self, prefix: str) -> int:
         """Remove all str keys with this prefix as one change. Returns how many were removed."""
-        found = self._few_under(prefix)
-        if found is None:
-            behind = prefix_end(prefix)
-            if behind is None:
-                found = [key for key in self.items if type(key) is str and key >= prefix]
-            else:  # two comparisons are faster than calling `startswith`
-                found = [key for key in self.items if type(key) is str and prefix <= key < behind]
+        found = self.keys_under(prefix)
         if found:
             self.clear_keys(_Under(prefix, found), prefix)
         return len(found)

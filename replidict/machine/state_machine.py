@@ -43,7 +43,7 @@ from replidict.machine.outcomes import (
     answer_without_applying,
 )
 from replidict.machine.queues import OtherEntries
-from replidict.machine.transactions import incremented, transact
+from replidict.machine.transactions import incremented, transact, transact_under
 from replidict.version import LEVEL
 
 _LEVEL_BYTES, _LEVEL = msgspec.msgpack.encode, msgspec.msgpack.Decoder(int)
@@ -472,6 +472,7 @@ _PERFORM: dict[type[cmd.Operation], Callable[[StateMachine, Any], cmd.Result]] =
     cmd.Increment: StateMachine._increment,
     cmd.IncrementExpiring: StateMachine._increment_expiring,
     cmd.Transact: transact,
+    cmd.TransactUnder: transact_under,
     cmd.Expiring: StateMachine._expiring,
     cmd.Fenced: StateMachine._fenced,
     cmd.Expire: StateMachine._expire,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from decimal import ROUND_HALF_EVEN, Context, Decimal, Inexact
+from operator import attrgetter
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from msgspec.msgpack import Decoder, Ext
@@ -104,6 +105,21 @@ def _exact(a: Number, b: Number) -> Decimal:
 # 2. Writes are planned in order, and each sees the effects of those before it. If any write fails, nothing is written.
 # 3. Entries of streams and queues are added last, in the same revision. So a transaction that finishes a job can add
 #    another one with the same unique name.
+# 4. The keys with a prefix are unchanged if they have the same `summary`. Storing one of them raises the highest
+#    revision above all earlier ones, and if none was stored, removing one lowers their number.
+
+
+def summary(items: Collection[Item]) -> tuple[int, int]:
+    """Return the number of these items and the highest of their revisions, or 0 if there are none (rule 4)."""
+    return len(items), max(map(attrgetter("revision"), items), default=0)
+
+
+def transact_under(keys: KeyMap, op: cmd.TransactUnder) -> cmd.Result:
+    """Like `transact`, but first check the prefixes that the transaction has read."""
+    for prefix, count, newest in op.prefixes if keys.revision != op.read_at else ():
+        if summary([keys.items[key] for key in keys.keys_under(prefix)]) != (count, newest):
+            return conflicts(op, keys.items, keys.revision) or []
+    return transact(keys, op)
 
 
 def transact(keys: KeyMap, op: cmd.Transact) -> cmd.Result:

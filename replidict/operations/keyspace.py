@@ -16,7 +16,7 @@ from replidict.machine import commands as cmd
 from replidict.machine.codec import decode_key
 from replidict.machine.outcomes import Item
 from replidict.machine.state_machine import StateMachine
-from replidict.machine.transactions import conflicts
+from replidict.machine.transactions import conflicts, summary
 from replidict.operations.arguments import Warned, encoded_key, found_key
 from replidict.options import Options
 
@@ -119,7 +119,15 @@ class Keyspace:
 
     def conflicts(self, transaction: cmd.Transact) -> list[bytes] | None:
         """Return the full keys that have changed since a transaction read them, or None if it could still commit."""
-        return conflicts(transaction, self.machine.readable, self.machine.settled)
+        changed = conflicts(transaction, self.machine.readable, self.machine.settled)
+        if changed is None and isinstance(transaction, cmd.TransactUnder):
+            same = all(self.summary(prefix) == (count, newest) for prefix, count, newest in transaction.prefixes)
+            return None if same else []
+        return changed
+
+    def summary(self, full_prefix: str) -> tuple[int, int]:
+        """Return the `transactions.summary` of the keys with a prefix."""
+        return summary([item for _, item in pairs_in_order(self.machine, full_prefix, None, None)[1]])
 
     def keys(self, prefix: str, after: str | None, limit: int | None) -> list[str]:
         """Return up to `limit` str keys that begin with `prefix` and are greater than `after`, sorted."""

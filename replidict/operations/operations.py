@@ -7,6 +7,8 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
+from msgspec.structs import replace
+
 from replidict.copy.calls import NO_REVISION, NOTHING, Prepared, rounded
 from replidict.copy.dict_copy import DictCopy
 from replidict.copy.leases import milliseconds
@@ -161,7 +163,7 @@ def with_sums(asked: cmd.Transact, keyspace: Keyspace, values: ValueCodec) -> cm
             each = write = cmd.Rewrite(write.key, values.encode(total, key))
         so_far[where] = None if isinstance(write, cmd.Delete | cmd.FinishJob) else write.value
         writes.append(each)
-    return cmd.Transact(checks, writes, asked.whole)
+    return replace(asked, checks=checks, writes=writes)
 
 
 # -- write operations -------------------------------------------------------------------------------------------------

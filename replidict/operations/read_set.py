@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any
 
-from replidict.copy.key_ranges import Result, with_deadline, within_a_step
+from replidict.copy.key_ranges import TRIES, Result, with_deadline, within_a_step
+from replidict.machine.commands import TransactUnder
 from replidict.machine.outcomes import Item
+from replidict.machine.transactions import summary
 from replidict.operations.keyspace import Keyspace, in_insertion_order
 
 
@@ -16,8 +18,8 @@ class Changed(BaseException):
 
 
 class ReadSet:
-    """The keys that a transaction has read, and whether it depends on the whole dict. All reads see the same state, or
-    raise `Changed`. All keys are full keys."""
+    """The keys and prefixes that a transaction has read, and whether it depends on the whole dict. All reads see the
+    same state, or raise `Changed`. All keys are full keys."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         """`keyspace` is that of the whole dict."""
@@ -26,18 +28,20 @@ class ReadSet:
         self._seen: dict[Hashable, Item | bytes] = {}  # the item of each key, or the encoded key if it was absent
         self.changed: list[Hashable] | None = None
         """The keys that others have changed since the transaction read them, or None if no change was noticed. An empty
-        list means that only other keys have changed, but the transaction depends on the whole dict."""
+        list means that only other keys have changed, but the transaction depends on their prefix or on all keys."""
         self.revision = machine.settled
         """The revision of the state that all reads see."""
         self._readable = machine.readable
         self.whole = False
         """Whether the transaction depends on the whole dict."""
+        self.prefixes: dict[str, tuple[int, int]] = {}
+        """The `summary` of each prefix on which the transaction depends. Empty if it depends on the whole dict."""
         self._copies: dict[str, Mapping[Hashable, Item]] = {}  # by prefix; all further reads of their keys use them
 
     @property
     def has_read(self) -> bool:
         """Whether anything was read."""
-        return self.whole or bool(self._seen)
+        return self.whole or bool(self._seen or self.prefixes)
 
     @property
     def keys(self) -> Iterable[Hashable]:
@@ -53,7 +57,7 @@ class ReadSet:
     def stale(self) -> bool:
         """Whether others have changed anything that the transaction has read, as far as this copy knows."""
         if self.changed is None:
-            self.changed = within_a_step(self._machine, self._compare)[1]
+            self.changed = self._compare_all() if self.prefixes else within_a_step(self._machine, self._compare)[1]
         return self.changed is not None
 
     def find(self, key: Hashable) -> Item | None:
@@ -69,8 +73,12 @@ class ReadSet:
         encoded = self.found(key)
         if encoded is None:
             return None
-        item = self._read(lambda: machine.find(key))
+        if self.prefixes and (seen := self._seen.get(key)) is not None:
+            return None if isinstance(seen, bytes) else seen
+        item = machine.find(key) if self.prefixes else self._read(lambda: machine.find(key))
         self._seen[key] = encoded if item is None else item
+        if self.prefixes:
+            self._confirm()
         return item
 
     def deadline(self, key: Hashable, item: Item) -> int | None:
@@ -102,15 +110,45 @@ class ReadSet:
     def everything(self, prefix: str) -> Mapping[Hashable, Item]:
         """Return a copy of the dict, or of a part that has all keys with this prefix. Later reads use the same copy."""
         copy = self.copy_with(prefix)
-        if copy is None:
-            copy = in_insertion_order(self.page(prefix, None, None)) if prefix else self._read(self._machine.copy)
-            self._copies[prefix], self.whole = copy, True
+        if copy is not None:
+            return copy
+        if self.can_depend_on(prefix):
+            is_first = not self.has_read
+            readable, (revision, found) = self._machine.readable, self._keyspace.pairs(prefix, None, None)
+            copy = in_insertion_order(found)
+            self.prefixes[prefix] = summary(copy.values())
+            if is_first:
+                self.revision, self._readable = revision, readable
+            else:
+                self._confirm()
+        elif prefix:
+            copy = in_insertion_order(self.page(prefix, None, None))
+        else:
+            self._widen()
+            copy, self.whole = self._read(self._machine.copy), True
+        self._copies[prefix] = copy
         return copy
+
+    def can_depend_on(self, prefix: str) -> bool:
+        """Whether `everything` makes the transaction depend only on this prefix, and not on the whole dict."""
+        is_storable = prefix.isascii() or not any("\ud800" <= each <= "\udfff" for each in prefix)
+        return bool(prefix) and is_storable and not self.whole and self._machine.level >= TransactUnder.level
+
+    def _widen(self) -> None:
+        """Make a transaction that depends on prefixes depend on the whole dict instead."""
+        if self.prefixes:
+            self._confirm()
+            self.prefixes, self.whole = {}, True
+
+    def _confirm(self) -> None:
+        if self.stale():
+            raise Changed
 
     def count(self, present: Mapping[Hashable, bool]) -> int:
         """Return the number of keys, including the transaction's own writes. `present` maps each key that it wrote to
         whether the key now exists."""
         machine = self._machine
+        self._widen()
         count = self._read(
             lambda: machine.count() + sum(there - (machine.find(key) is not None) for key, there in present.items())
         )
@@ -119,6 +157,7 @@ class ReadSet:
 
     def page(self, prefix: str, after: str | None, limit: int | None, reverse: bool = False) -> list[tuple[str, Any]]:
         """Return up to `limit` pairs whose keys begin with `prefix`, starting after the key `after`."""
+        self._widen()
         # Reading a page can take a while, so read it first, and then check that the earlier reads saw the same state.
         revision, found = self._keyspace.pairs(prefix, after, limit, reverse)
         same = revision == self.revision and self._machine.readable is self._readable
@@ -140,15 +179,46 @@ class ReadSet:
         self.revision, self._readable = settled, readable
         return found
 
-    def _compare(self) -> list[Hashable] | None:
-        """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
-        has changed."""
+    def _is_at_rest(self, revision: int, readable: object) -> bool:
         machine = self._machine
-        if machine.revision == machine.settled == self.revision and machine.readable is self._readable:
-            return None
+        return machine.revision == machine.settled == revision and machine.readable is readable
+
+    def _changed_keys(self, find: Callable[[Hashable], Item | None]) -> list[Hashable]:
         keys = []
         for key, seen in self._seen.items():
-            present = machine.find(key)
+            present = find(key)
             if (None if present is None else present.revision) != (None if isinstance(seen, bytes) else seen.revision):
                 keys.append(key)
+        return keys
+
+    def _compare(self) -> list[Hashable] | None:
+        """Return the keys that have changed since they were read, or None if nothing that the transaction depends on
+        has changed. Prefixes are not checked."""
+        machine = self._machine
+        if self._is_at_rest(self.revision, self._readable):
+            return None
+        keys = self._changed_keys(machine.find)
         return keys if keys or self.whole else None
+
+    def _compare_all(self) -> list[Hashable] | None:
+        """Like `_compare`, but also check the prefixes, all at the same moment. That can take longer than the pauses of
+        a busy writer, so the last attempt uses a copy of the dict."""
+        machine = self._machine
+        if self._is_at_rest(self.revision, self._readable):
+            return None
+        for _ in range(TRIES):
+            revision, readable = machine.settled, machine.readable
+            keys, found = self._changed_keys(machine.find), [*map(self._keyspace.summary, self.prefixes)]
+            if self._is_at_rest(revision, readable):
+                break
+        else:
+            revision, readable, copy = machine.settled, machine.readable, machine.copy()
+            keys = self._changed_keys(copy.get)
+            found = [
+                summary([item for key, item in copy.items() if type(key) is str and key.startswith(prefix)])
+                for prefix in self.prefixes
+            ]
+        if keys or found != [*self.prefixes.values()]:
+            return keys
+        self.revision, self._readable = revision, readable
+        return None

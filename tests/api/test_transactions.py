@@ -110,7 +110,7 @@ CONFLICTS: list[tuple[Callable[[Any], object], Callable[[Any], object], tuple[st
     (list, add_new, ()),
     (reversed, add_new, ()),
     (dict, add_new, ()),
-    (lambda t: t.scan("x"), add_new, ()),
+    (lambda t: t.scan("n"), add_new, ()),
     (lambda t: t.keys() == {"a"}, add_new, ()),
     (lambda t: 5 in t.values(), add_new, ()),
 ]

@@ -200,6 +200,10 @@ def test_a_newer_format_in_the_log_alone(killed: Path) -> None:
         (cmd.Increment(encode_key("k"), encode(2), encode(0)), "increment 'k' by 2"),
         (cmd.IncrementExpiring(encode_key("k"), encode(2), encode(0), 1500), "increment 'k' by 2, for 1.5 s if new"),
         (cmd.Transact([], []), "transaction: no writes"),
+        (
+            cmd.TransactUnder([], [], prefixes=[("a/", 2, 7)], read_at=9),
+            "transaction: no writes if 2 keys under 'a/' up to revision 7",
+        ),
         (cmd.Transact([], [cmd.Rewrite(encode_key("k"), encode(2))]), "transaction: rewrite 'k' = 2"),
         (
             cmd.Transact(
@@ -241,7 +245,7 @@ def test_other_entries_are_described() -> None:
     assert described(b"\x00") == "a command unknown to this release: upgrade replidict"
     enqueued = cmd.Transact([], [cmd.Enqueue(cmd.PutUniqueJob("q/", b"\x01", 0, 0, "u"))])
     assert described(cmd.encode(cmd.Batch(1, 1, 0, [enqueued]))) == "transaction: put into 'q/' 1 as 'u'"
-    composed = {cmd.Enqueue, cmd.Update, cmd.Transact, cmd.Expiring, cmd.Fenced}
+    composed = {cmd.Enqueue, cmd.Update, cmd.Transact, cmd.TransactUnder, cmd.Expiring, cmd.Fenced}
     assert _WORDS.keys() | composed == {*get_args(cmd.Operation), *get_args(cmd.Write)}
 
 

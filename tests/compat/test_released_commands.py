@@ -7,6 +7,7 @@ others.
 
 from __future__ import annotations
 
+import re
 from typing import get_args
 
 import msgspec
@@ -110,5 +111,7 @@ def test_every_earlier_level_is_written_down() -> None:
 @pytest.mark.parametrize("level", RELEASED)
 def test_a_released_level_has_what_it_had(level: int) -> None:
     """The commands and operations of a released level never change, nor do their fields."""
-    present = {shape(kind) for kind, needed in LEVELS.items() if needed == level}
+    # An operation that contains another one may accept those of later levels, too. It then needs their level.
+    later = "|".join(kind.__name__ for kind, needed in LEVELS.items() if needed > level)
+    present = {re.sub(rf" \| ({later})\b", "", shape(kind)) for kind, needed in LEVELS.items() if needed == level}
     assert present == {line.strip() for line in RELEASED[level].strip().splitlines()}

@@ -179,7 +179,11 @@ class Teller:
 
     def _sit(self, t: T) -> None:
         self._seen_values = {}
-        if sum(key.startswith("seat") for key in t) < SEATS:
+        if self._rng.random() < 0.3:
+            taken = sum(key.startswith("seat") for key in t)
+        else:  # this depends only on the prefix
+            taken = len(t.sub("seat ")) if self._rng.random() < 0.5 else len(t.scan("seat "))
+        if taken < SEATS:
             t[f"seat {self.name}#{self._count}"] = self._mark(True)
 
     def _stand(self, t: T) -> None:

@@ -45,6 +45,12 @@ def without_the_whole(state: TransactionState) -> Commit:
     return commit
 
 
+def without_the_prefixes(state: TransactionState) -> Commit:
+    commit = command(state)
+    commit.prefixes = []
+    return commit
+
+
 def by_presence(op: Any, items: Mapping[Any, Any], revision: int) -> list[bytes] | None:
     changed = [key for key, seen in op.checks if (seen is None) is not (items.get(canonical_key(key)) is None)]
     return changed if changed or op.whole not in (None, revision) else None
@@ -55,6 +61,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
     "checks are evaluated by revision": (transactions, "conflicts", by_presence),
     "each read is recorded": (TransactionState, "command", without_a_read),
     "a phantom is seen": (TransactionState, "command", without_the_whole),
+    "a phantom under a prefix is seen": (TransactionState, "command", without_the_prefixes),
     "a transaction is not split": (KeyMap, "store_all", lambda self, pairs: store_all(self, pairs[:1])),
 }
 

@@ -111,6 +111,13 @@ _operations: st.SearchStrategy[cmd.Operation] = st.one_of(
         ),
         st.none() | st.integers(0, 12),
     ),
+    st.builds(
+        cmd.TransactUnder,
+        st.just([]),
+        st.lists(st.builds(cmd.Put, _any_keys, _values), max_size=2),
+        prefixes=st.lists(st.tuples(st.sampled_from(["", "a"]), st.integers(0, 2), st.integers(0, 3)), max_size=2),
+        read_at=st.integers(0, 12),
+    ),
     st.builds(cmd.Replace, _any_keys, _values, st.integers(0, 12)),
     st.builds(cmd.Remove, _any_keys, st.integers(0, 12), st.booleans()),
     st.builds(cmd.Take, st.none() | _any_keys),
